@@ -46,7 +46,7 @@ def _hide_names(code: str) -> str:
 
 
 def describe_character(char: str) -> str:
-    """The name and what to do: "FULLWIDTH COLON (U+FF1A); write the ASCII character that it looks like"."""
+    """Return the name and what to do: "FULLWIDTH COLON (U+FF1A); write the ASCII character that it looks like"."""
     if char == "\r":
         return "CARRIAGE RETURN (U+000D); remove it, and save files with Unix line ends (dos2unix)"
     category = unicodedata.category(char)

@@ -49,7 +49,10 @@ _DEFAULT_LEASE_S = 120
 
 @dataclass(frozen=True)
 class Connector:
-    """`role`: its own `kv_role`, or that of its MultiConnector. `extra`: its `kv_connector_extra_config`."""
+    """A KV connector of a rank.
+
+    `role`: its own `kv_role`, or that of its MultiConnector. `extra`: its `kv_connector_extra_config`.
+    """
 
     name: str
     role: str
@@ -89,14 +92,20 @@ class Connector:
 
     @property
     def reads_cache(self) -> bool:
-        """A consumer receives its blocks from prefill ranks. It reads from a cache only if it is configured to."""
+        """Whether the connector reads from a cache.
+
+        A consumer receives its blocks from prefill ranks. It reads from a cache only if it is configured to.
+        """
         by_role = self.role != "kv_consumer" or self.extra.get("consumer_is_to_load")
         # vllm-ascend 0.35 has another key, which also applies to a producer.
         return not self.only_transfers and bool(self.extra.get("enable_lookup", by_role))
 
 
 def list_connectors(config: object, role: str = "") -> Iterator[Connector]:
-    """The connector of a `--kv-transfer-config`, or those inside a MultiConnector. An invalid one is unknown."""
+    """Return the connector of a `--kv-transfer-config`, or those inside a MultiConnector.
+
+    An invalid one is unknown.
+    """
     fields = config if isinstance(config, dict) else {}
     extra = fields.get("kv_connector_extra_config")
     extra = extra if isinstance(extra, dict) else {}
@@ -117,6 +126,6 @@ def describe_lease(connectors: Iterable[Connector]) -> str:
 
 
 def describe_unknown(connectors: Iterable[Connector]) -> str:
-    """Why they cannot be tested, or an empty string."""
+    """Return why they cannot be tested, or an empty string."""
     names = dict.fromkeys(c.name for c in connectors if c.name and c.kind is ConnectorKind.UNKNOWN)
     return f"the connector {' and '.join(names)} is unknown" if names else ""

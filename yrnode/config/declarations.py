@@ -51,7 +51,7 @@ class Key(NamedTuple):
 
 @functools.cache
 def list_declarations(model: type[Model]) -> tuple[Declaration, ...]:
-    """Of the keys that have a mark or further keys."""
+    """List the declarations of the keys that have a mark or further keys."""
     found = []
     for name, field in model.model_fields.items():
         additions = tuple(mark for mark in field.metadata if isinstance(mark, AddedIn))
@@ -112,7 +112,7 @@ def _find_model(annotation: Any) -> type[Model] | None:
 
 @functools.cache
 def _get_default(model: type[Model], name: str) -> Any:
-    """A default such as "30s" is converted like a value of the file."""
+    """Return the key's default. A default such as "30s" is converted like a value of the file."""
     field = model.model_fields[name]
     if not field.validate_default:
         return field.default

@@ -27,7 +27,7 @@ def read_clean_text(content: bytes, file: str) -> str:
 
 
 def clean_text(text: str) -> str:
-    """Each line keeps its number."""
+    """Replace unusual spaces and line ends, and keep the number of each line."""
     line_end = r"\r\r?\n" if "\n" in text else r"\r"
     return replace_spaces(re.sub(line_end, "\n", text.removeprefix("\ufeff")))
 
@@ -54,7 +54,7 @@ def decode_text(content: bytes, file: str) -> str:
 
 
 def decode_leniently(content: bytes) -> str:
-    """Like `decode_text`, but for a file that may be invalid. ASCII stays readable, so its secrets can be found."""
+    """Decode a file that may be invalid. ASCII stays readable, so its secrets can be found."""
     try:
         return decode_text(content, "")
     except UsageError:
@@ -62,7 +62,7 @@ def decode_leniently(content: bytes) -> str:
 
 
 def _decode_line(line: bytes, place: str) -> str:
-    """The encoding of a value is never guessed, because a wrong guess would name another file."""
+    """Decode one line. The encoding of a value is never guessed, because a wrong guess would name another file."""
     end = len(line.rstrip(b"\r\n"))
     start = next((found.start() for found in _QUOTED_OR_COMMENT.finditer(line) if found[1]), end)
     code = _decode_utf_8(line[:start])

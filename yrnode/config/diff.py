@@ -25,7 +25,7 @@ def diff_clusters(old: Cluster, new: Cluster) -> list[ConfigChange]:
 
 
 def _find_effect(key: str, effects: Mapping[str, Effect | None]) -> Effect | None:
-    """That of the key, or of the nearest one above it."""
+    """Return the effect of the key, or of the nearest one above it."""
     while key and not effects.get(key):
         key = key.rpartition(".")[0]
     return effects.get(key)

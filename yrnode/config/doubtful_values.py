@@ -99,7 +99,7 @@ def _check_flag(document: Document, path: KeyPath, value: Any) -> Iterator[KeyPr
 
 
 def is_broken_json(text: str) -> bool:
-    """A chat template begins with `{{`, `{%` or `{#`."""
+    """Whether the text is meant as JSON, but is invalid. A chat template begins with `{{`, `{%` or `{#`."""
     return bool(re.match(r"\s*\{(?![{%#])", text)) and parse_json_or(text, None) is None
 
 
@@ -129,7 +129,10 @@ def _check_command(document: Document, kind: ValueKind, path: KeyPath, value: An
 
 
 def _loses_arguments(words: list[str], script: int) -> bool:
-    """The first word after the script may be meant as its name, `$0`."""
+    """Whether a shell's command line has words that its script does not get.
+
+    The first word after the script may be meant as its name, `$0`.
+    """
     rest = words[script + 1 :]
     if not rest or words[script].startswith("-") or re.search(r"\$\{?[0-9@*#]|getopts|\bfor ", words[script]):
         return False

@@ -49,7 +49,10 @@ def suggest_word(word: object, words: Iterable[str]) -> str:
 
 
 def _find_similar(word: object, words: Iterable[str]) -> str:
-    """Of many words, only its neighbours in the alphabet are compared."""
+    """Return the closest word, or an empty string.
+
+    Of many words, only its neighbours in the alphabet are compared.
+    """
     known = sorted(words)
     at = bisect.bisect(known, str(word))
     near = known[max(0, at - _COMPARED_WORDS) : at + _COMPARED_WORDS]
@@ -72,7 +75,7 @@ def format_validation_errors(error: ValidationError, document: Document) -> list
 
 
 def _redact_keys(text: str, path: KeyPath) -> str:
-    """The URL of a webhook may have been written as a key."""
+    """Redact the keys of the path that are URLs. The URL of a webhook may have been written as a key."""
     for key in path if path[:1] == ("notify",) else ():
         if "://" in str(key):
             text = text.replace(str(key), REDACTED)

@@ -25,7 +25,7 @@ def needs_warning(cluster: Cluster) -> bool:
 
 
 def describe_opening(old: Cluster, new: Cluster) -> str:
-    """A warning for a change that opens etcd to the network, as a second node does. Empty for any other."""
+    """Return a warning for a change that opens etcd to the network, as a second node does. Empty for any other."""
     if not needs_warning(new) or needs_warning(old):
         return ""
     return f"without etcd.tls in this file, {DANGER}: see yrnode certs --shared"

@@ -44,7 +44,7 @@ def _edit_text(text: str, entry: str) -> str:
 
 
 def _format_value(value: Any, path: KeyPath, unquoted: Mapping[KeyPath, str]) -> str:
-    """JSON, with each number and each word such as `no` or `True` as it was written."""
+    """Format the value as JSON, with each number and each word such as `no` or `True` as it was written."""
     if isinstance(value, dict):
         entries = (f"{json.dumps(key)}: {_format_value(item, (*path, key), unquoted)}" for key, item in value.items())
         return "{" + ", ".join(entries) + "}"

@@ -44,7 +44,10 @@ def _is_world_writable(file: Path) -> bool:
 
 
 def _is_read_only(path: Path) -> bool:
-    """A read-only file system protects its files, for example a ConfigMap, whose directory has mode 0777."""
+    """Whether the path is on a read-only file system.
+
+    A read-only file system protects its files, for example a ConfigMap, whose directory has mode 0777.
+    """
     return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
@@ -76,7 +79,7 @@ def _describe_writers(status: os.stat_result) -> Iterator[str]:
 
 
 def find_user_name(uid: int) -> str:
-    """Empty if the user has none."""
+    """Return the user's name, or an empty string if there is none."""
     with suppress(KeyError):
         return pwd.getpwuid(uid).pw_name
     return ""

@@ -55,7 +55,10 @@ def merge_current_keys(cluster: Cluster, current: Cluster) -> Cluster:
 
 
 def _match_router_form(router: Router | None, current: Router | None) -> Router | None:
-    """A router keeps its process when its `node` becomes one of several `nodes`."""
+    """Write the router's `node` as `nodes` if the current router has that form.
+
+    A router keeps its process when its `node` becomes one of several `nodes`.
+    """
     if router is None or current is None or not current.nodes:
         return router
     return router.model_copy(update={"node": None, "nodes": router.all_nodes})

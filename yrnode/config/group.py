@@ -168,7 +168,7 @@ class Group(Model):
         return self._overrides_config_file
 
     def list_settings(self) -> "list[Group | GroupNode | RankSettings]":
-        """The mappings with `args` and `env`."""
+        """Return the mappings with `args` and `env`."""
         return [self, *self.nodes.values(), *self.per_rank.values()]
 
     @property

@@ -41,7 +41,7 @@ def find_part_problems(name: str, group: Group) -> Iterator[KeyProblem]:
 
 
 def find_per_rank_problems(name: str, group: Group) -> Iterator[KeyProblem]:
-    """Each entry of `per_rank` must belong to a server."""
+    """Yield the problems of `per_rank`, each of whose entries must belong to a server."""
     if not group.per_rank:
         return
     servers = {str(server.first_rank): server for server in layout.list_group_servers(name, group) if not server.part}

@@ -55,7 +55,7 @@ def _list_written_connectors(group: Group) -> Iterator[Connector]:
 
 
 def _check_names(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
-    """Both stages get the client's body, so both must know the model that it names."""
+    """Yield a problem if prefill and decode share no model name, because both get the client's body."""
     for decode in router.decode_groups:
         prefill = list_routed_peers(cluster, decode)[0]
         own, theirs = (set(list_request_names(cluster, cluster.groups[name])) for name in (decode, prefill))

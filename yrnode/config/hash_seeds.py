@@ -6,7 +6,7 @@ from yrnode.config.cluster import Cluster
 
 
 def assign_hash_seeds(cluster: Cluster, seeds: Mapping[str, int]) -> Cluster:
-    """A group that `seeds` does not name gets 0."""
+    """Give each group its hash seed. A group that `seeds` does not name gets 0."""
     changed = {
         name: group.with_hash_seed(seeds.get(name, 0))
         for name, group in cluster.groups.items()

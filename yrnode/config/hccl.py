@@ -43,7 +43,10 @@ def reuses_ranges(cluster: Cluster) -> bool:
 
 @derive_once
 def _assign_bases(cluster: Cluster) -> dict[str, int]:
-    """Each group gets the next range. When the ports have run out, it gets the first that is free on its nodes."""
+    """Return the first HCCL port of each group that shares a node.
+
+    Each group gets the next range. When the ports have run out, it gets the first that is free on its nodes.
+    """
     bases: dict[str, int] = {}
     taken: defaultdict[str, set[int]] = defaultdict(set)
     users = Counter(node for name in cluster.groups for node in _list_hccl_nodes(cluster, name))

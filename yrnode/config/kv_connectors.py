@@ -89,7 +89,7 @@ def _list_roles(config: object) -> Iterator[str]:
 
 
 def _check_top_keys(name: str, connectors: KvConnector) -> Iterator[KeyProblem]:
-    """`extra` adds keys to the JSON, but replaces none that yrnode writes."""
+    """Yield the problems of `extra`, which adds keys to the JSON, but replaces none that yrnode writes."""
     path = ("groups", name, "kv_connector", "extra")
     if connectors.extra and not (connectors.mooncake or connectors.ascend_store):
         yield path, f"it needs mooncake or ascend_store; for another connector, set {KV_TRANSFER_KEY} in args"

@@ -22,7 +22,10 @@ _TEXT_OR_BRACKET = re.compile(r'"(?:[^"\\]|\\.)*"?|([][{}])')
 
 
 def find_exceeded_limit(cluster: Cluster) -> KeyProblem | None:
-    """Each step relies on the limits of the previous ones. The values may still contradict each other."""
+    """Return the first limit that the file exceeds, if any.
+
+    Each step relies on the limits of the previous ones. The values may still contradict each other.
+    """
     steps = (_check_counts, _check_devices, _check_nesting, _check_commands)
     return next(chain.from_iterable(check(cluster) for check in steps), None)
 
@@ -67,7 +70,10 @@ def _check_devices(cluster: Cluster) -> Iterator[KeyProblem]:
 
 
 def _check_nesting(cluster: Cluster) -> Iterator[KeyProblem]:
-    """JSON in quotes and the dots of a flag are nested values too, which the YAML parser has not counted."""
+    """Yield the flags whose values are nested too deeply.
+
+    JSON in quotes and the dots of a flag are nested values too, which the YAML parser has not counted.
+    """
     for name, group in cluster.groups.items():
         for table, args in list_arg_tables(("groups", name), group):
             for flag, value in args.items():

@@ -53,7 +53,7 @@ def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFil
 
 
 def read_content(file: str) -> bytes:
-    """Raises UsageError."""
+    """Read the cluster file's bytes. Raises UsageError."""
     path = Path(file)
     advice = "specify the cluster file with --config or YRNODE_CONFIG"
     try:
@@ -77,7 +77,9 @@ def read_text(file: str) -> str:
 def parse_cluster_file(
     content: bytes, file: str, base: Path, reading: str = READINGS[-1], *, is_stored: bool = False
 ) -> ClusterFile:
-    """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError.
+    """Parse and validate a cluster file.
+
+    `file`: its name in messages. Relative paths begin at `base`. Raises UsageError.
 
     `reading`: the latest one to use. `is_stored`: it is a revision, which no rule may reject that was added later.
     """
@@ -139,12 +141,15 @@ def _describe_readings(readings: Mapping[str, Reading], used: str) -> Iterator[K
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:
-    """Like `read_cluster_file`, but return only the values."""
+    """Read the cluster file, and return only its values."""
     return read_cluster_file(given).cluster
 
 
 def read_file_to_run(given: str | os.PathLike[str] | None = None) -> ClusterFile:
-    """For commands that execute programs of the file. Also raises UsageError if every user can change it."""
+    """Read the cluster file for a command that executes its programs.
+
+    Also raises UsageError if every user can change it.
+    """
     found = read_cluster_file(given)
     if lines := find_world_writable_files(found.path, *found.cluster.env_scripts):
         raise UsageError(*lines)
@@ -160,7 +165,10 @@ def parse_leniently(file: str) -> Any:
 
 
 def _validate_values(document: Document, base: Path, reading: str, is_stored: bool = False) -> Cluster:
-    """If a typing error is in the line of a problem or in the next one, the problems are probably its effects."""
+    """Build the cluster, or raise UsageError.
+
+    If a typing error is in the line of a problem or in the next one, the problems are probably its effects.
+    """
     try:
         return _build_cluster(document, base, reading, is_stored)
     except UsageError as error:

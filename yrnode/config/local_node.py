@@ -75,7 +75,10 @@ def _read_node_name(state_dir: Path) -> str:
 
 
 def list_saved_nodes(cluster: Cluster) -> list[str]:
-    """The directories of other nodes are not read: they may be on a shared mount."""
+    """List the nodes whose state is saved on this host.
+
+    The directories of other nodes are not read: they may be on a shared mount.
+    """
     directories = {cluster.nodes[name].state_dir or cluster.state_dir for name in list_local_nodes(cluster)}
     return [name for name in map(_read_node_name, directories or [cluster.state_dir]) if name in cluster.nodes]
 

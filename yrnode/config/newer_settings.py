@@ -135,7 +135,7 @@ _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {
 
 
 def _list_declared(cluster: Cluster) -> Iterator[tuple[str, str]]:
-    """The written keys and values that declare a first version, each with that version."""
+    """Return the written keys and values that declare a first version, each with that version."""
     for key in walk_keys(cluster):
         for added in key.declared.additions:
             if added.value is None and key.declared.name in key.part.model_fields_set:

@@ -25,14 +25,14 @@ def list_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
 
 @derive_once
 def _index_named_peers(cluster: Cluster) -> dict[str, list[str]]:
-    """Either group may name the other."""
+    """Return each group's peers by the key `peer`. Either group may name the other."""
     named = [(name, group.peer) for name, group in cluster.groups.items() if group.peer is not None]
     return group_pairs(pair for one, other in named for pair in ((one, other), (other, one)))
 
 
 @derive_once
 def list_routed_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
-    """The router's groups of the other role. Of several models, those with the same one."""
+    """Return the router's groups of the other role. Of several models, those with the same one."""
     router = cluster.router
     if router is None or name not in (*router.prefill_groups, *router.decode_groups):
         return ()

@@ -107,7 +107,10 @@ def list_group_port_usages(cluster: Cluster, name: str, node: str) -> Iterator[P
 
 
 def _list_transfer_ports(name: str, group: Group, mooncake: Mooncake, node: str) -> Iterator[PortUsage]:
-    """Each device listens on kv_port plus its number in the whole group. The schedulers' ports follow."""
+    """Yield Mooncake's ports for the group on this node.
+
+    Each device listens on kv_port plus its number in the whole group. The schedulers' ports follow.
+    """
     path = ("groups", name, "kv_connector", "mooncake", "kv_port")
     width = layout.get_devices_per_part(group)
     part = layout.get_first_rank(group, node)
@@ -121,7 +124,7 @@ def _list_transfer_ports(name: str, group: Group, mooncake: Mooncake, node: str)
 
 
 def _list_server_ports(name: str, group: Group, node: str) -> Iterator[PortUsage]:
-    """Consecutive ports of the same key are one range."""
+    """Yield the ports of the group's servers on this node. Consecutive ports of the same key are one range."""
     uses: list[PortUsage] = []
     for server in layout.list_group_servers(name, group, node):
         if server.port is None:
@@ -164,7 +167,10 @@ def find_port_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
 
 
 def _name_missing_key(use: PortUsage) -> str:
-    """The range that yrnode chooses for HCCL has no key that could be corrected."""
+    """Return the advice to set HCCL's base port, if the file lacks it.
+
+    The range that yrnode chooses for HCCL has no key that could be corrected.
+    """
     return f" as {hccl.BASE_PORT} in its env" if use.hccl and use.path[-1] != hccl.BASE_PORT else ""
 
 

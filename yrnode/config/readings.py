@@ -44,7 +44,7 @@ class Reading:
             self.surprises.append((path, text))
 
     def _keep_capitals(self, path: KeyPath, value: Any) -> Any:
-        """YAML reads `True` as a boolean, whose text is `true`."""
+        """Return a boolean with capitals as it was written. YAML reads `True` as a boolean, whose text is `true`."""
         text = self._written.unquoted.get(path, "")
         if not isinstance(value, bool) or text == text.lower():
             return value
@@ -122,7 +122,7 @@ class SecondReading(Reading):
         return value
 
     def _read_dotted_key(self, path: KeyPath, value: Any) -> Any:
-        """It sets one key of a JSON flag, so it always has a value."""
+        """Convert the value of a dotted key. It sets one key of a JSON flag, so it always has a value."""
         value = self._read_json(path, value) if isinstance(value, str) else value
         group_args = self._written.data["groups"][path[1]].get("args")
         of_group = group_args.get(path[-1], False) if isinstance(group_args, dict) else False
@@ -149,7 +149,10 @@ class SecondReading(Reading):
         return meant
 
     def _add_negations(self, path: KeyPath, args: Mapping[str, Any]) -> dict[str, Any]:
-        """Tables override each other key by key. So `true` also removes the `no-…` that another table has got."""
+        """Add `no-…` for the flags that are switched off.
+
+        Tables override each other key by key. So `true` also removes the `no-…` that another table has got.
+        """
         flags = {normalize_name(name) for name in args}
         result = {}
         for name, value in args.items():
@@ -164,7 +167,7 @@ class SecondReading(Reading):
 
 
 class ThirdReading(Reading):
-    """`True` keeps its capitals in a list of words, as it does in `env`."""
+    """The reading in which `True` keeps its capitals in a list of words, as it does in `env`."""
 
     def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
         if kind in (ValueKind.COMMAND, ValueKind.EXPANDED_COMMAND):
@@ -181,7 +184,7 @@ class ThirdReading(Reading):
 
 
 def list_readings(written: Document) -> dict[str, Reading]:
-    """By version, oldest first. The first reading is the document itself."""
+    """Return the document's readings by version, oldest first. The first reading is the document itself."""
     readings: dict[str, Reading] = {}
     for version, step in zip(READINGS[1:], (SecondReading, ThirdReading), strict=True):
         readings[version] = step(written)

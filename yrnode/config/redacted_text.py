@@ -16,7 +16,10 @@ _SWITCHES = ("", "~", "null", "true", "false", "yes", "no", "on", "off")
 
 
 def redact_yaml(text: str, redact: Redact) -> str:
-    """A value with a secret is written in quotes. Text that is no YAML is redacted as a whole."""
+    """Redact the secrets in a YAML text.
+
+    A value with a secret is written in quotes. Text that is no YAML is redacted as a whole.
+    """
     from ruamel.yaml import YAML
     from ruamel.yaml.error import YAMLError
     from ruamel.yaml.tokens import ScalarToken
@@ -68,5 +71,8 @@ def _names_secret(before: str, redact: Redact) -> bool:
 
 
 def _redact_comments(text: str, redact: Redact) -> str:
-    """`text` has no scalar. Successive lines are redacted together, because a private key has several."""
+    """Redact the comments in a text that has no scalar.
+
+    Successive lines are redacted together, because a private key has several.
+    """
     return _COMMENTS.sub(lambda lines: re.sub(r"(?m)^(?![ \t]*#)", "# ", redact(lines[0])), text)

@@ -25,12 +25,12 @@ def find_redacted_values(document: Document) -> list[KeyProblem]:
 
 
 def reject_redacted_values(document: Document) -> None:
-    """Raises UsageError with one line for each key."""
+    """Raise UsageError with one line for each key whose value has been redacted."""
     _reject(document, find_redacted_values(document))
 
 
 def reject_lost_secrets(old: Document, new: Document, redact: Redact) -> None:
-    """Raises UsageError for each text that had a secret, and has got `***`. `redact` knows the secrets of `old`.
+    """Raise UsageError for each text that had a secret, and has got `***`. `redact` knows the secrets of `old`.
 
     A known secret is redacted in any text, where only this comparison tells it from ordinary asterisks.
     """

@@ -25,12 +25,15 @@ M = TypeVar("M", bound=Model)
 
 
 def list_effective(cluster: Cluster, revision: Revision, replacements: Replacements) -> list[Replacement]:
-    """`cluster`: as the revision is written."""
+    """List the replacements of nodes that apply to the revision. `cluster`: as the revision is written."""
     return replacements.select_effective(revision, cluster.active_nodes, cluster.spares.nodes)
 
 
 def apply_replacements(cluster: Cluster, revision: Revision, replacements: Replacements) -> Cluster:
-    """`cluster`: as the revision is written."""
+    """Return the cluster with the spares in the places of the replaced nodes.
+
+    `cluster`: as the revision is written.
+    """
     for step in list_effective(cluster, revision, replacements):
         if revision.number < step.revision or step.new not in cluster.nodes:
             cluster = _set_machine(cluster, step.new, step.machine)
@@ -53,7 +56,7 @@ def count_included(cluster: Cluster, revision: Revision, replacements: Replaceme
 
 
 def _list_roles(cluster: Cluster) -> set[tuple[str, ...]]:
-    """Each ends with its node."""
+    """Return the roles of all nodes, each as a tuple that ends with its node."""
     lists = {("services", name): service.nodes for name, service in cluster.services.items()}
     lists |= {("groups", name): tuple(group.ranks) for name, group in cluster.groups.items()}
     lists |= {("etcd", ""): list_etcd_nodes(cluster), ("worker", ""): cluster.active_nodes}
@@ -64,7 +67,10 @@ def _list_roles(cluster: Cluster) -> set[tuple[str, ...]]:
 
 
 def _set_machine(cluster: Cluster, name: str, machine: Machine) -> Cluster:
-    """The spare may have been added or corrected after the revision that a group still runs."""
+    """Set the machine of a node.
+
+    The spare may have been added or corrected after the revision that a group still runs.
+    """
     node = cluster.nodes.get(name) or Node(address=machine.address)
     secrets = {variable: value for variable, value in node.env.items() if is_secret_name(variable)}
     node = _update(node, address=machine.address, nic=machine.nic, env={**machine.env, **secrets})
@@ -73,7 +79,10 @@ def _set_machine(cluster: Cluster, name: str, machine: Machine) -> Cluster:
 
 
 def exchange_roles(cluster: Cluster, old: str, new: str) -> Cluster:
-    """`new` also gets the place of `old` under `nodes`, because the first node may run etcd."""
+    """Return the cluster with the roles of `old` given to `new`.
+
+    `new` also gets the place of `old` under `nodes`, because the first node may run etcd.
+    """
     exchange = _Exchange(old, new, cluster.nodes[old].address, cluster.nodes[new].address)
     spares = cluster.spares.nodes
     if new in spares:

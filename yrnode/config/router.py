@@ -18,7 +18,10 @@ URL_PATH_PATTERN = r"^/[!-~]*$"
 
 
 def _parse_group_names(value: object) -> str | tuple[str, ...]:
-    """A list of one becomes its name, so that the two spellings need no rollout."""
+    """Parse one group name or a list of them.
+
+    A list of one becomes its name, so that the two spellings need no rollout.
+    """
     items = value if isinstance(value, list | tuple) else [value]
     names = tuple(item for item in items if isinstance(item, str))
     if not names or len(names) < len(items):
@@ -185,19 +188,22 @@ class Router(Model):
 
     @property
     def resumes_streams(self) -> bool:
-        """The layerwise proxy lets decode begin a request, before prefill can reject its earlier tokens."""
+        """Whether the relay resumes interrupted streams.
+
+        The layerwise proxy lets decode begin a request, before prefill can reject its earlier tokens.
+        """
         return self.relay is not None and self.kind != "layerwise-proxy"
 
     @property
     def own_port(self) -> int:
-        """Of the router itself."""
+        """The port of the router itself, which may be behind a relay."""
         if self.relay is None or self.is_relay:
             return self.port
         return self.relay.router_port or self.port + self.may_share_address
 
     @property
     def relay_host(self) -> str:
-        """The relay takes the address that clients had. Empty for the node's."""
+        """The address of the relay, which is the one that clients had. Empty for the node's."""
         return "" if self.kind == "command" else str(self.args.get("host") or "")
 
     @property

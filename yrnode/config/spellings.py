@@ -14,7 +14,7 @@ BOOLEAN_WORDS = {**dict.fromkeys(("true", "yes", "on"), True), **dict.fromkeys((
 
 
 def normalize_spellings(document: Document) -> Document:
-    """A value that stays wrong keeps its spelling, for the message."""
+    """Rewrite the values in their usual spelling. A value that stays wrong keeps its spelling, for the message."""
     renamed: dict[KeyPath, str] = {}
 
     def convert(kind: ValueKind, path: KeyPath, value: Any) -> Any:

@@ -19,7 +19,10 @@ WORKER_BYTES_PER_S = 512 * 1024**2
 
 
 def compute_group_timeout(cluster: Cluster, name: str, env: Mapping[str, str] | None = None) -> float:
-    """`env`: the environment of a rank on this node, which also has the variables of `env_from`."""
+    """Return the group's start timeout in seconds.
+
+    `env`: the environment of a rank on this node, which also has the variables of `env_from`.
+    """
     group = cluster.groups[name]
     if "start_timeout" in group.model_fields_set:
         return group.start_timeout
@@ -34,7 +37,7 @@ def compute_worker_timeout(settings: Datasystem) -> float:
 
 @derive_once
 def _find_longest_ready_timeout(cluster: Cluster, name: str) -> float:
-    """All ranks of a group wait for the slowest one."""
+    """Return the longest ready timeout of the group's ranks. All ranks of a group wait for the slowest one."""
     group = cluster.groups[name]
     tables = (
         merge_rank_env(cluster, group, server.node, server.first_rank) for server in list_group_servers(name, group)

@@ -44,7 +44,10 @@ class Combination:
 
 @dataclass(frozen=True)
 class TableRow:
-    """`releases`: without their patch level. `test`: its ID below tests/ascend/, without the release."""
+    """A combination of connector and store that has been tested.
+
+    `releases`: without their patch level. `test`: its ID below tests/ascend/, without the release.
+    """
 
     connector: str
     store: str

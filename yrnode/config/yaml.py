@@ -148,7 +148,10 @@ def _read_document(text: str, file: str, is_stored: bool) -> Document:
 
 @functools.lru_cache(maxsize=2)
 def compose_text(text: str) -> Any:
-    """Cached, because `apply` reads the current and the new text several times. The result is never changed."""
+    """Parse the text into YAML nodes, which are never changed.
+
+    They are cached, because `apply` reads the current and the new text several times.
+    """
     from yrnode.config.yaml_parser import create_parser
 
     if text.count(",") + text.count("\n") > limits.MAX_VALUES:
@@ -246,7 +249,7 @@ class _Reader:
         return values
 
     def _find_slip(self, key: Any, item: Any) -> None:
-        """The message has the column instead of the word, which may be a secret."""
+        """Find a typing error. The message has the column instead of the word, which may be a secret."""
         place = key.start_mark
         is_word = isinstance(item.value, str) and not item.style
         between = self._text[key.end_mark.index : item.start_mark.index] if is_word and not item.value else ":"

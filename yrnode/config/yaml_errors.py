@@ -16,11 +16,11 @@ TOO_MANY_VALUES = f"the file has more than {MAX_VALUES:,} values, counting each 
 
 
 class LimitExceeded(Exception):
-    """Its arguments are the line and the problem."""
+    """The YAML text exceeds a limit. The arguments are the line and the problem."""
 
 
 def describe_glued_key(found: str) -> str:
-    """`found`: a match of GLUED_KEY."""
+    """Return the advice for a match of GLUED_KEY."""
     return "write a colon and a space instead of =" if found.endswith("=") else "write a space after the colon"
 
 

@@ -35,7 +35,7 @@ class _LimitedScanner(Scanner):
 
 
 def create_parser() -> YAML:
-    """For one text. It raises LimitExceeded besides its own errors."""
+    """Create a YAML parser for one text. It raises LimitExceeded besides its own errors."""
     parser = YAML(typ="safe", pure=True)
     parser.Scanner = _LimitedScanner
     return parser

@@ -15,7 +15,7 @@ from yrnode.programs.registry import PROGRAMS
 
 
 def list_checks() -> dict[str, CheckDescription]:
-    """By their keys under `checks` in the cluster file."""
+    """Return the health checks by their keys under `checks` in the cluster file."""
     return {f"{kind}.{check.name}": check for kind, program in PROGRAMS.items() for check in program.checks}
 
 
@@ -34,14 +34,14 @@ class _SwitchedOffCheck(Check):
 
 
 def create_check(kind: str, spec: CheckSpec, context: CheckContext) -> Check:
-    """`kind`: of the component."""
+    """Create a health check for a component of this kind."""
     if spec.off_reason is not None:
         return _SwitchedOffCheck(spec, context)
     return list_checks()[f"{kind}.{spec.name}"].create(spec, context)
 
 
 def reject_unknown_checks(cluster: Cluster) -> None:
-    """UsageError if `checks` of the cluster file names a check, or a setting of it, that does not exist."""
+    """Raise UsageError if `checks` of the cluster file names a check, or a setting of it, that does not exist."""
     known = list_checks()
     errors = []
     for key, settings in cluster.checks.items():

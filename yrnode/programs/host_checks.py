@@ -69,7 +69,7 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
 
 
 def list_checks(*stages: Stage) -> NamedChecks:
-    """For each stage: the general checks, and then those of the programs in the order in which they start."""
+    """List for each stage the general checks, and then those of the programs in the order in which they start."""
     checks: list[tuple[str, HostCheck]] = []
     for stage in stages:
         checks += GENERAL_CHECKS.get(stage, {}).items()
@@ -83,7 +83,7 @@ def list_executables(host: Host) -> list[Executable]:
 
 
 def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str]:
-    """One line for each group of variables without effect."""
+    """Return one line for each group of variables without effect."""
     ignored = (line for program in PROGRAMS.values() for line in program.describe_ignored_variables(host, specs))
     return [*describe_dropped_variables(host, specs), *describe_unexported_variables(host), *ignored]
 

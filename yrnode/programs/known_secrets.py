@@ -22,7 +22,7 @@ _FILE_NAME_KEYS = ("etcd.tls", "router.relay.tls")
 
 
 def create_redactor(cluster: Cluster, file: str, specs: Iterable[ComponentSpec]) -> Redactor:
-    """`file`: the path of the cluster file."""
+    """Create a redactor for the secrets of the cluster and its components. `file`: the path of the cluster file."""
     return Redactor([*list_file_secrets(cluster.model_dump(mode="json"), file), *list_spec_secrets(specs)])
 
 
@@ -36,7 +36,7 @@ class KnownSecrets:
     def add_secrets(
         self, cluster: Cluster, file: str, specs: Iterable[ComponentSpec], api_keys: Iterable[str] = ()
     ) -> None:
-        """`api_keys`: those that a relay has, also of ranks on other nodes."""
+        """Add the secrets of a revision. `api_keys`: those that a relay has, also of ranks on other nodes."""
         self._values |= set(find_secret_values({"api-key": list(api_keys)}))
         self._values |= {*list_file_secrets(cluster.model_dump(mode="json"), file), *list_spec_secrets(specs)}
         # The same texts are redacted again and again.
@@ -84,12 +84,12 @@ def _has_json_secret(value: object) -> bool:
 
 
 def _is_literal_secret(value: str) -> bool:
-    """Switches, numbers and references to variables are none."""
+    """Whether the value is a secret itself, and not a switch, a number or a reference to a variable."""
     return not re.fullmatch(r"\$\{\w+\}|\d{1,7}(\.\d{1,7})?", value) and Redactor([value])(value) != value
 
 
 def list_file_secrets(data: Any, file: str) -> list[str]:
-    """The secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
+    """Return the secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
     data = omit_file_names(_restore_numbers(data))
     etcd = data.get("etcd") if isinstance(data, dict) else None
     if not isinstance(etcd, dict):
@@ -112,14 +112,17 @@ def omit_file_names(data: Any, key: str = "") -> Any:
 
 
 def _restore_numbers(data: Any) -> Any:
-    """A program gets the password `00123456` as it is written, although YAML reads a number."""
+    """Return the data with each number as it was written.
+
+    A program gets the password `00123456` as it is written, although YAML reads a number.
+    """
     if isinstance(data, dict):
         return {key: _restore_numbers(value) for key, value in data.items()}
     return list(map(_restore_numbers, data)) if isinstance(data, list) else getattr(data, "text", data)
 
 
 def list_running_secrets(run_dir: Path) -> list[str]:
-    """The secrets of running components, which may be no longer in the cluster file, or come from `env_from`.
+    """Return the secrets of running components, which may be no longer in the cluster file, or come from `env_from`.
 
     Processes that this user may not read are skipped.
     """

@@ -33,7 +33,10 @@ MAX_OFFSET_S = 1.0
 
 @dataclass(frozen=True)
 class OtherNode:
-    """`differences`: one line each; `clock_offset_s`: how far its clock is ahead, None if it is not known."""
+    """How another node differs from this one.
+
+    `differences`: one line each; `clock_offset_s`: how far its clock is ahead, None if it is not known.
+    """
 
     differences: Sequence[str] = ()
     clock_offset_s: float | None = None
@@ -72,7 +75,7 @@ async def _read_registrations(cluster: Cluster) -> dict[str, NodeRegistration]:
 
 
 def parse_peer_status(peers: Mapping[str, PeerJson]) -> dict[str, OtherNode]:
-    """The registered nodes in `peers` of the daemon's status."""
+    """Return the registered nodes in `peers` of the daemon's status."""
     return {
         name: OtherNode(peer.get("differences", []), peer.get("clock_offset_s"))
         for name, peer in peers.items()
@@ -81,7 +84,10 @@ def parse_peer_status(peers: Mapping[str, PeerJson]) -> dict[str, OtherNode]:
 
 
 def evaluate_node_differences(others: Mapping[str, OtherNode], nodes: Collection[str]) -> list[Finding]:
-    """`others`: the registered nodes; `nodes`: all nodes of the cluster file."""
+    """Report the nodes that differ from this one.
+
+    `others`: the registered nodes; `nodes`: all nodes of the cluster file.
+    """
     count = len(nodes) - 1
     absent = f", {count - len(others)} not started yet" if count > len(others) else ""
     needed = "the same on all nodes"

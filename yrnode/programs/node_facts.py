@@ -12,7 +12,7 @@ from yrnode.programs.registry import PROGRAMS
 
 
 def collect_node_facts(context: PreflightContext) -> dict[str, str]:
-    """The known facts, by the name that is shown to people. This may run programs."""
+    """Return the known facts, by the name that is shown to people. This may run programs."""
     facts = {"page size": str(os.sysconf("SC_PAGE_SIZE"))}
     for program in PROGRAMS.values():
         facts |= program.collect_facts(context)

@@ -28,7 +28,7 @@ class RevisionSettings:
     """Those of `env_from`, which several targets share."""
 
     def compute_digests(self) -> dict[str, str]:
-        """By target that runs in this revision."""
+        """Return a digest of the settings of each target that runs in this revision."""
         digests = {}
         for name, settings in self.by_target.items():
             if not settings.values:
@@ -56,7 +56,7 @@ class RevisionSettings:
 
 
 def select_revision_settings(cluster: Cluster, nodes: tuple[str, ...], scripts_changed_in: int) -> RevisionSettings:
-    """`nodes`: the active ones of the current revision."""
+    """Select the settings of each rollout target. `nodes`: the active ones of the current revision."""
     by_target: dict[str, TargetSettings] = {}
     for program in PROGRAMS.values():
         by_target |= program.rollout.describe_targets(cluster, nodes)
@@ -78,7 +78,10 @@ def _list_entries(cluster: Cluster) -> Iterator[str | dict[str, str]]:
 def build_group_layouts(
     cluster: Cluster, nodes: tuple[str, ...], current: Cluster, digests: Mapping[str, str]
 ) -> dict[str, GroupLayout]:
-    """The serving groups are first. `restart_with` is that of the current revision."""
+    """Build the layouts of all groups.
+
+    The serving groups are first. `restart_with` is that of the current revision.
+    """
     coupled = resolve_coupled_groups({name: g.restart_with for name, g in (cluster.groups | current.groups).items()})
     return {
         name: replace(layout, config_digest=digests[name], coupled_groups=coupled.get(name, ()))

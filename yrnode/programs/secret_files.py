@@ -20,8 +20,10 @@ MAX_SCRIPT_BYTES = 1024**2
 
 
 def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
-    """`file`: the cluster file. Return a warning for each secret that other users can read, and one for all files
-    that they can change although root uses them."""
+    """Warn of each secret that other users can read, and of the files that they can change although root uses them.
+
+    `file`: the cluster file.
+    """
     found = []
     for path, content in _list_secrets(Path(file), cluster):
         if _is_readable_by_all(path):

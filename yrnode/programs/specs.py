@@ -24,7 +24,9 @@ from yrnode.programs.router.client_keys import list_client_keys
 def create_host(
     cluster: Cluster, node: str, caller_env: Mapping[str, str], scripts: Sequence[EnvSource] | None = None
 ) -> Host:
-    """`caller_env`: yrnode's own environment. `scripts`: the entries of `env_from` that run, by default all.
+    """Evaluate `env_from`, and return the node's host.
+
+    `caller_env`: yrnode's own environment. `scripts`: the entries of `env_from` that run, by default all.
 
     The variable of any other command gets a placeholder. UsageError if an entry fails.
     """
@@ -34,7 +36,7 @@ def create_host(
 def create_hosts(
     cluster: Cluster, nodes: Sequence[str], caller_env: Mapping[str, str], scripts: Sequence[EnvSource] | None = None
 ) -> list[Host]:
-    """The same for several nodes. The entries run once."""
+    """Evaluate `env_from` once, and return the hosts of several nodes."""
     env = environment.filter_environment(caller_env, engine=True)
     sources = cluster.env_from if scripts is None else scripts
     engine_env = evaluate_sources(sources, cluster.bin.vllm, env)
@@ -54,8 +56,10 @@ def list_present_scripts(cluster: Cluster) -> list[Path]:
 
 
 def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentSpec]:
-    """Those of all programs, or of these, in the order in which they start. UsageError for unknown checks, and for
-    what the router does not support."""
+    """Build the components of all programs, or of these, in the order in which they start.
+
+    UsageError for unknown checks, and for what the router does not support.
+    """
     cluster = host.cluster
     health_checks.reject_unknown_checks(cluster)
     specs = [spec for program in programs or PROGRAMS.values() for spec in program.build_specs(host)]
@@ -63,7 +67,7 @@ def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentS
 
 
 def list_output_files(spec: ComponentSpec) -> list[Path]:
-    """The log files of a component, oldest first."""
+    """Return the log files of a component, oldest first."""
     return [*list_rotated_files(spec.log_file), spec.log_file, *PROGRAMS[spec.kind].list_newest_logs(spec)]
 
 

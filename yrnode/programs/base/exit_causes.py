@@ -13,12 +13,12 @@ _OWN_SIGNALS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, sig
 
 
 def list_messages(output: list[str]) -> list[str]:
-    """The lines of a component's output that say something, without the headers that yrnode adds."""
+    """Return the lines of a component's output that say something, without the headers that yrnode adds."""
     return [line.strip() for line in output if line.strip() and not line.startswith("---")]
 
 
 def create_exit_cause(ended: UnexpectedExit, detail: str = "", reason: Reason | None = None) -> Cause:
-    """`detail`: its last meaningful message."""
+    """Describe an unexpected exit as a cause. `detail`: its last meaningful message."""
     status = ended.status
     message = str(status) if ended.was_ready else f"did not start: {str(status).removeprefix('was ')}"
     is_killed = _is_killed(ended)
@@ -28,7 +28,10 @@ def create_exit_cause(ended: UnexpectedExit, detail: str = "", reason: Reason | 
 
 
 def explain_by_last_message(ended: UnexpectedExit) -> Cause:
-    """For a program whose output yrnode does not know. Its output does not explain a kill by another process."""
+    """Explain the exit of a program that yrnode does not know by its last message.
+
+    Its output does not explain a kill by another process.
+    """
     messages = [] if _is_killed(ended) else list_messages(ended.lines)
     return create_exit_cause(ended, messages[-1] if messages else "")
 

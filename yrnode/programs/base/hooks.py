@@ -64,7 +64,7 @@ class StartCondition:
 
 
 class LifecycleHooks:
-    """Those of one component, in the order of their calls. A program overrides those that it needs."""
+    """The hooks of one component, in the order of their calls. A program overrides those that it needs."""
 
     kill_delay_s = 0.0
     """With `must_kill`: the time between SIGTERM and SIGKILL. Without any, no SIGTERM is sent."""
@@ -83,38 +83,47 @@ class LifecycleHooks:
         return context
 
     def list_start_conditions(self) -> Sequence[StartCondition]:
-        """They are awaited in this order, after the leftovers of earlier instances have been removed."""
+        """List what a start waits for.
+
+        They are awaited in this order, after the leftovers of earlier instances have been removed.
+        """
         return ()
 
     def prepare_files(self) -> None:
-        """The last step before a start, when the component's directories exist. Runs in a thread."""
+        """Prepare the files as the last step before a start, when the component's directories exist.
+
+        Runs in a thread.
+        """
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
         """Add the arguments and variables that the steps before the start have chosen."""
         return spec
 
     def observe_instance(self, instance: Instance) -> None:
-        """An instance has been launched or adopted."""
+        """React to an instance that has been launched or adopted."""
 
     async def save_state(self) -> None:
-        """Called every few seconds."""
+        """Save the hooks' own state. Called every few seconds."""
 
     async def maintain_instance(self, instance: Instance) -> None:
-        """Called every few seconds while the instance runs."""
+        """Do the periodic work for a running instance. Called every few seconds."""
 
     async def resume_after_outage(self, instance: Instance) -> None:
-        """This node reaches etcd again, after an outage in which leases may have expired."""
+        """React to the end of an etcd outage in which leases may have expired."""
 
     def read_output(self, spec: ComponentSpec, instance: str) -> list[str]:
-        """The lines that may explain the failure of an instance. Runs in a thread."""
+        """Return the lines that may explain the failure of an instance. Runs in a thread."""
         return read_instance_output(spec.log_file, instance)
 
     def find_logged_error(self, lines: list[str], of_request: bool) -> str:
-        """For a member of a failed group. `of_request`: an error that has ended only a request counts too."""
+        """Return the error that a member of a failed group has logged, or an empty string.
+
+        `of_request`: an error that has ended only a request counts too.
+        """
         return ""
 
     def find_recent_error(self, lines: list[str]) -> str:
-        """For an instance that still runs, and may have survived it."""
+        """Return the last error of an instance that still runs, and may have survived it."""
         return next((line.strip() for line in reversed(lines) if _ERROR_LINE.match(line)), "")
 
     def must_kill(self) -> bool:
@@ -122,4 +131,4 @@ class LifecycleHooks:
         return False
 
     async def close(self) -> None:
-        """The runner ends. The component may keep running."""
+        """Release the hooks' resources when the runner ends. The component may keep running."""

@@ -14,7 +14,10 @@ PROCESS = CheckDescription(
 
 
 def build_process_check(*, confirmed_by: tuple[str, ...] = ()) -> CheckSpec:
-    """It never restarts alone, because a stopped process may be in a debugger."""
+    """Build the check of a component's process.
+
+    It never restarts alone, because a stopped process may be in a debugger.
+    """
     return CheckSpec(
         PROCESS.name,
         period_s=1.0,

@@ -57,7 +57,7 @@ class CheckDescription:
 
 @dataclass(frozen=True)
 class Program:
-    """Each folder of `programs/` defines one in its `program.py`."""
+    """A program that yrnode runs. Each folder of `programs/` defines one in its `program.py`."""
 
     kind: str
     """Of its components. Also the first part of their keys under `checks` in the cluster file."""

@@ -11,7 +11,7 @@ from yrnode.model.spec import ComponentSpec
 
 
 def list_spec_secrets(specs: Iterable[ComponentSpec]) -> list[str]:
-    """Includes the secrets from `env_from`, which are not in the cluster file."""
+    """List the secrets of the components, including those from `env_from`, which are not in the cluster file."""
     found = []
     for spec in specs:
         # The API key of a test request may come from vLLM's config file.

@@ -12,7 +12,7 @@ from yrnode.programs.base.rollout import RolloutRules, TargetSettings
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
-    """A part of a group changes with that group."""
+    """Describe the services as rollout targets. A part of a group changes with that group."""
     services = cluster.services.items()
     return {name_service(key): _describe_service(key, service) for key, service in services if not service.part_of}
 

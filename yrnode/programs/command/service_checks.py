@@ -19,7 +19,7 @@ FROZEN_PROBES = 10
 
 
 def build_checks(url: str) -> tuple[CheckSpec, ...]:
-    """`url`: empty for a service without `check`."""
+    """Build the health checks of a service. `url`: empty for a service without `check`."""
     health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params=HttpParams(url=url))
     if url.startswith("http"):
         return build_process_check(confirmed_by=(health.name,)), health

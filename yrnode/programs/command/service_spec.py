@@ -70,7 +70,10 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
 
 
 def _find_program(host: Host, words: tuple[str, ...]) -> tuple[str, ...]:
-    """`python` is that of vLLM if it is known, because yrnode's own may have no other packages."""
+    """Return the service's command with the path of its program.
+
+    `python` is that of vLLM if it is known, because yrnode's own may have no other packages.
+    """
     python = ""
     if words[0] in ("python", "python3"):
         vllm = environment.find_program(host.cluster.bin.vllm, host.engine_env)

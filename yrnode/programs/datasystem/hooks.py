@@ -29,7 +29,10 @@ class WorkerHooks(LifecycleHooks):
         return [StartCondition(self._find_memory_shortage)]
 
     async def _find_memory_shortage(self) -> Cause | None:
-        """The memory of an ended worker is free only when its last client has released it."""
+        """Return why the worker lacks memory, if it does.
+
+        The memory of an ended worker is free only when its last client has released it.
+        """
         requirement = self._view.spec.required_memory
         previous = self._view.memory
         if requirement is None:
@@ -44,17 +47,23 @@ class WorkerHooks(LifecycleHooks):
         return find_shortage(self._context.node_state.record_memory(self._name, status))
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
-        """dscli would kill the worker at its own timeout, although yrnode may give the start more time."""
+        """Remove the launcher's timeout.
+
+        dscli would kill the worker at its own timeout, although yrnode may give the start more time.
+        """
         return set_launcher_timeout(spec, UNLIMITED_S)
 
     async def maintain_instance(self, instance: Instance) -> None:
-        """The worker stays with a silent member of etcd until its lease has expired, although others answer."""
+        """Limit how long the worker's connections to etcd may be silent.
+
+        The worker stays with a silent member of etcd until its lease has expired, although others answer.
+        """
         ports = list_etcd_ports(instance.spec)
         if len(ports) > 1 and instance.main_watcher is not None:
             await asyncio.to_thread(limit_silence, instance.main_watcher.process, ports)
 
     def must_kill(self) -> bool:
-        """An orderly exit takes 3 to 15 s, in which the requests of all ranks wait."""
+        """Whether to kill the worker. An orderly exit takes 3 to 15 s, in which the requests of all ranks wait."""
         worker = self._view
         group = self._context.node_state.groups[CACHE_GROUP]
         return is_stopping_for_new_ring(worker, group, self._context.node) and not has_secondary_cache(worker.spec)

@@ -78,7 +78,10 @@ class SizeResult:
 
 
 def compute_latencies(seconds: Sequence[float]) -> LatenciesJson:
-    """The 50th and 99th percentile in milliseconds, None without values. Both are measured values (nearest rank)."""
+    """Return the 50th and 99th percentile in milliseconds, None without values.
+
+    Both are measured values (nearest rank).
+    """
     ordered = sorted(seconds)
 
     def get_percentile(percent: int) -> float | None:
@@ -150,7 +153,7 @@ class KvBenchmark:
             raise BenchmarkError(f"cannot connect to the worker: {answer['error']}")
 
     async def _distribute(self, keys: list[str], process: Callable[[KvHelper, str], Awaitable[None]]) -> None:
-        """Each helper takes the next key as soon as it is free."""
+        """Process all keys. Each helper takes the next key as soon as it is free."""
         remaining = iter(keys)
 
         async def work(helper: KvHelper) -> None:
@@ -234,7 +237,7 @@ async def _check_port(address: str) -> None:
 
 
 def explain_size_limit(sizes: Sequence[int], count: int, shared_memory: int) -> str:
-    """Why the benchmark would need too much memory, or an empty string. All sizes in bytes."""
+    """Return why the benchmark would need too much memory, or an empty string. All sizes in bytes."""
     total = sum(sizes) * count
     if total <= shared_memory // MEMORY_SHARE_DIVISOR:
         return ""

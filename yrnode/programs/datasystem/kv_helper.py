@@ -33,7 +33,7 @@ class KvClients:
         self.remaining_keys: set[str] = set()
 
     def connect(self) -> dict[str, Any]:
-        """Must be called before the others, except `check`."""
+        """Connect to the workers. It must be called before the other methods, except `check`."""
         from yr.datasystem import KVClient
 
         clients = []
@@ -67,7 +67,7 @@ class KvClients:
         return {"s": time.perf_counter() - started_at, "digest": hashlib.sha256(value).hexdigest()}
 
     def get(self, key: str) -> dict[str, Any]:
-        """The digest is None if the key was not found."""
+        """Read a key. The digest is None if the key was not found."""
         started_at = time.perf_counter()
         try:
             value = self._clients[-1].get([key])[0]

@@ -29,7 +29,7 @@ def describe_abort(size: int) -> str:
 
 
 def evaluate_page_size(size: int, result: CommandResult) -> Finding:
-    """`result`: of `dscli --version`."""
+    """Check that the datasystem supports the host's page size. `result`: of `dscli --version`."""
     if ERROR in result.stderr or ERROR in result.output:
         # The daemon starts nevertheless, so that a file without the cache can be applied.
         return replace(Finding.blocker(NAME, describe_abort(size), "", _ADVICE), may_fail_start=True)

@@ -50,7 +50,10 @@ def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> 
 
 
 def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, available: int) -> Finding:
-    """All in bytes. `size`: of the shared memory; `available`: memory that can still become huge pages."""
+    """Check that the host has enough huge pages.
+
+    All sizes are in bytes. `size`: of the shared memory; `available`: memory that can still become huge pages.
+    """
     pages = -(-size // page_size)
     free = max(0, status.free_bytes) // page_size
     total = status.total_bytes // page_size

@@ -34,7 +34,7 @@ def check_socket_dir(context: PreflightContext) -> list[Finding]:
 
 
 def check_socket_access(context: PreflightContext) -> list[Finding]:
-    """An ACL allows the ranks' users to open the worker's sockets."""
+    """Check that run_dir supports the ACL that allows the ranks' users to open the worker's sockets."""
     run_dir = context.host.directories.run_dir
     if not any(spec.clients for spec in context.specs) or list_missing_capabilities() or supports_acl(run_dir):
         return []
@@ -85,7 +85,10 @@ def check_network_timeout(context: PreflightContext) -> list[Finding]:
 
 
 def check_ring_delay(context: PreflightContext) -> list[Finding]:
-    """A rank waits for the blocks that it saves, and a lost worker owns some of them while it is in the ring."""
+    """Warn if a lost worker stays in the ring for long.
+
+    A rank waits for the blocks that it saves, and a lost worker owns some of them while it is in the ring.
+    """
     cluster = context.host.cluster
     settings = cluster.datasystem
     delay_s = settings.node_dead_timeout - settings.node_timeout
@@ -101,7 +104,10 @@ def check_ring_delay(context: PreflightContext) -> list[Finding]:
 
 
 def _check_worker_reconnect(context: PreflightContext) -> list[Finding]:
-    """After a long cut, TCP resumes the worker's connection to etcd too late, unless yrnode can end it."""
+    """Warn if a network partition can empty this node's cache.
+
+    After a long cut, TCP resumes the worker's connection to etcd too late, unless yrnode can end it.
+    """
     cluster = context.host.cluster
     is_affected = (
         len(cluster.nodes) > 1

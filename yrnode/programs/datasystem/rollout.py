@@ -34,7 +34,10 @@ def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupL
 
 
 def _copy_settings(source: Cluster, destination: Cluster) -> Cluster:
-    """The worker of a new node joins the running cache, with the same settings as the others."""
+    """Copy the worker's settings from the running revision.
+
+    The worker of a new node joins the running cache, with the same settings as the others.
+    """
     programs = destination.bin.model_copy(update={"dscli": source.bin.dscli})
     return destination.model_copy(update={"datasystem": source.datasystem, "bin": programs})
 

@@ -69,7 +69,10 @@ class SdkCheck(Check):
     async def probe_worker(self, helper: KvHelper) -> CheckResult: ...
 
     async def test_key(self, helper: KvHelper, key: str, suffix: str = "") -> CheckResult:
-        """`suffix`: see `RingMember`. Without it, the key is one of this node's worker if possible."""
+        """Set and get a key through the SDK.
+
+        `suffix`: see `RingMember`. Without it, the key is one of this node's worker if possible.
+        """
         answer = await helper.send_request({"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
         if answer is None:
             return unknown(f"no response from the SDK helper; see {self.params['log']}", no_verdict=1)
@@ -127,8 +130,10 @@ class KvHelper:
         self.usable = False
 
     async def wait_until_loaded(self, timeout_s: float) -> str | None:
-        """To be called before the first request. Return an empty string if the SDK is loaded, None while it loads, or
-        why it cannot be loaded."""
+        """Wait for the SDK to load, before the first request.
+
+        Return an empty string if the SDK is loaded, None while it loads, or why it cannot be loaded.
+        """
         if self._greeting is None:
             self._reader = asyncio.StreamReader()
             # Not a part of the creation: if that were cancelled here, the child would not be known, and never closed.

@@ -77,7 +77,7 @@ class WorkerLivenessCheck(Check):
 
 
 def explain_unwritable(directory: Path) -> str:
-    """Why no process can write there, or an empty string."""
+    """Return why no process can write there, or an empty string."""
     try:
         disk = os.statvfs(directory)
     except OSError as e:

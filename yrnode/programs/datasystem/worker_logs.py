@@ -16,7 +16,7 @@ def get_log_dir(worker: ComponentSpec) -> Path:
 
 
 def list_newest_logs(worker: ComponentSpec) -> list[Path]:
-    """One file, or none."""
+    """List the newest log file, if there is one."""
     try:
         return sorted(get_log_dir(worker).glob("*INFO.log"), key=lambda path: path.stat().st_mtime)[-1:]
     except OSError:
@@ -24,7 +24,7 @@ def list_newest_logs(worker: ComponentSpec) -> list[Path]:
 
 
 def find_log_line(worker: ComponentSpec, text: str, pid: int | None) -> str:
-    """The last line with this text that the process has written. All instances write to the same file.
+    """Return the last line with this text that the process has written. All instances write to the same file.
 
     Example: `TIME | I | FILE:LINE | POD | PID:TID | …`.
     """
@@ -37,7 +37,7 @@ def find_log_line(worker: ComponentSpec, text: str, pid: int | None) -> str:
 
 
 def list_client_logs(spec: ComponentSpec) -> list[Path]:
-    """The logs of the SDK, which runs in the ranks and in the worker's checks."""
+    """Return the logs of the SDK, which runs in the ranks and in the worker's checks."""
     client = spec.get_params("kv", WorkerParams)
     envs = [spec.env, client["env"]] if client else [spec.env]
     directories = {Path(env["DATASYSTEM_CLIENT_LOG_DIR"]) for env in envs if "DATASYSTEM_CLIENT_LOG_DIR" in env}

@@ -28,7 +28,7 @@ WORKER = "datasystem_work"
 
 
 def read_touched_bytes(worker_pid: int) -> int:
-    """How much of a running worker's shared memory takes memory already. 0 if that is not known."""
+    """Return how much of a running worker's shared memory takes memory already. 0 if that is not known."""
     sizes = {}
     directory = f"/proc/{worker_pid}/fd"
     for name in list_directory(directory):
@@ -41,7 +41,7 @@ def read_touched_bytes(worker_pid: int) -> int:
 
 
 def find_retained_memory(need: MemoryRequirement, owner: InstanceOwner) -> tuple[RetainedMemory, ...]:
-    """Memory of ended workers that running processes still map."""
+    """Find the memory of ended workers that running processes still map."""
     sizes: dict[tuple[bytes, bytes], int] = defaultdict(int)
     users: dict[tuple[bytes, bytes], set[ProcessInfo]] = defaultdict(set)
     for process in process_table.list_processes():
@@ -61,7 +61,7 @@ def find_retained_memory(need: MemoryRequirement, owner: InstanceOwner) -> tuple
 
 
 def _read_worker_memory(pid: int, need: MemoryRequirement) -> Iterator[tuple[tuple[bytes, bytes], int]]:
-    """The workers' memory that a process maps: device and inode of each file, and its size in bytes."""
+    """Return the workers' memory that a process maps: device and inode of each file, and its size in bytes."""
     try:
         with open(f"/proc/{pid}/maps", "rb") as f:
             lines = [line.split(maxsplit=5) for line in f if WORKER_MEMORY_NAME in line]
@@ -87,7 +87,7 @@ def _get_used_bytes(pid: int, span: str, need: MemoryRequirement) -> int:
 
 
 def read_budget(worker: ComponentView | None) -> int:
-    """The bytes that optional work may use, beside the whole cache of the worker and a reserve."""
+    """Return the bytes that optional work may use, beside the whole cache of the worker and a reserve."""
     touched_bytes = read_touched_bytes(worker.pid) if worker and worker.pid else 0
     available = read_available_memory(huge=False)
     if available is None:

@@ -94,7 +94,10 @@ class RingReader:
         self._members: dict[str, RingMember] = {}
 
     async def read_members(self) -> dict[str, RingMember] | None:
-        """By address, None without a ring. Raises StoreError, and ValueError for an unknown format."""
+        """Return the ring's members by address, or None without a ring.
+
+        Raises StoreError, and ValueError for an unknown format.
+        """
         found = [await self._store.get(key, keys_only=True) for key in self._parsers]
         # After a change of the datasystem's version, both keys may exist.
         ring = max(filter(None, found), key=lambda kv: kv.mod_revision, default=None)

@@ -39,7 +39,7 @@ class WorkerSocketsCheck(Check):
 
 
 def list_listening_sockets(pid: int) -> list[Path]:
-    """The paths that the process listens on, even if they were removed before this daemon started."""
+    """Return the paths that the process listens on, even if they were removed before this daemon started."""
     process = Path(f"/proc/{pid}")
     inodes = set()
     for descriptor in (process / "fd").iterdir():

@@ -115,13 +115,13 @@ def set_launcher_timeout(spec: ComponentSpec, timeout_s: float) -> ComponentSpec
 
 
 def list_etcd_ports(spec: ComponentSpec) -> list[int]:
-    """One for each member of etcd that the worker may connect to."""
+    """List a port for each member of etcd that the worker may connect to."""
     addresses = dict(pairwise(spec.argv)).get("--etcd_address", "")
     return [int(port) for port in re.findall(r":(\d+)(?:,|$)", addresses)]
 
 
 def has_secondary_cache(spec: ComponentSpec) -> bool:
-    """Such a worker writes its queued objects to a disk or an object store before it exits."""
+    """Whether the worker writes its queued objects to a disk or an object store before it exits."""
     return dict(pairwise(spec.argv)).get("--l2_cache_type", "none") != "none"
 
 
@@ -185,13 +185,15 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
 
 @derive_once
 def _index_workers(cluster: Cluster) -> dict[str, str]:
-    """The nodes, by the addresses of their workers."""
+    """Return the nodes, by the addresses of their workers."""
     return {get_worker_address(cluster, node): node for node in cluster.nodes}
 
 
 def _list_client_users(host: Host) -> tuple[int, ...]:
-    """The other users that this node's ranks run as. One that cannot connect to the worker's sockets gets copies of
-    the data instead of shared memory."""
+    """Return the other users that this node's ranks run as.
+
+    One that cannot connect to the worker's sockets gets copies of the data instead of shared memory.
+    """
     groups = list_node_groups(host.cluster, host.node).values()
     users = {account.uid for group in groups if (account := find_account(group.user)) and account.uid >= 0}
     return tuple(sorted(users))
@@ -209,7 +211,7 @@ def _build_tls_flags(tls: Tls | None) -> dict[str, str]:
 
 
 def explain_exit(ended: UnexpectedExit) -> Cause:
-    """Its output is that of dscli."""
+    """Explain the worker's exit by the output of dscli."""
     if not ended.was_ready:
         messages = [line.removeprefix("output: ") for line in list_messages(ended.lines)]
         if any(page_size.ERROR in line for line in messages):

@@ -85,7 +85,9 @@ def is_other_authority(ca_dir: Path, certificate: Path) -> bool:
 def _create_certificate(
     key: Path, subject: str, section: str, addresses: Sequence[str], ca_key: Path, *issuer: object
 ) -> bytes:
-    """With `openssl ca`, the only command that can set the beginning of the validity before OpenSSL 3.4."""
+    """Sign a certificate with `openssl ca`, the only command that can set the beginning of the validity before
+    OpenSSL 3.4.
+    """
     start = time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() - BACKDATING_S))
     config = ", IP:".join((_CONFIG, *addresses))
     with tempfile.TemporaryDirectory() as directory:
@@ -106,7 +108,7 @@ def _get_key(path: Path) -> Path:
 
 
 def _write_certificate(path: Path, content: bytes) -> None:
-    """Every user can read it, whatever the umask."""
+    """Write a certificate that every user can read, whatever the umask."""
     replace_file(path, content, 0o644)
     path.chmod(0o644)
 

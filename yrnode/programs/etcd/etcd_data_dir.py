@@ -32,7 +32,7 @@ ETCD_DATA = "etcd data"
 
 
 def find_other_owner(data_dir: Path, cluster: str, node: str) -> str:
-    """Empty if the directory is new or belongs to this node. Otherwise the problem, and what to do.
+    """Return an empty string if the directory is new or belongs to this node, or else the problem and what to do.
 
     The functions below return an empty string or a problem in the same way.
     """
@@ -110,7 +110,10 @@ def find_unwritable_files(data_dir: Path) -> str:
 
 
 def get_data_state(data_dir: Path) -> EtcdDataState:
-    """OSError if the directory cannot be read."""
+    """Return whether the directory has etcd's data, and if these are complete.
+
+    Raises OSError if it cannot be read.
+    """
     if not (data_dir / _MEMBER).exists():
         return EtcdDataState.NONE
     wal = data_dir / _MEMBER / "wal"

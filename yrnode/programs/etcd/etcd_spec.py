@@ -146,7 +146,7 @@ def explain_exit(ended: UnexpectedExit) -> Cause:
 
 
 def _find_membership_error(lines: list[str]) -> str:
-    """The error of a server that ended because it is no member. It exits with code 0 then, after a warning.
+    """Return the error of a server that ended because it is no member. It exits with code 0 then, after a warning.
 
     A running member logs the same texts about its connections to others.
     """
@@ -155,7 +155,7 @@ def _find_membership_error(lines: list[str]) -> str:
 
 
 def _find_last_error(lines: list[str]) -> str:
-    """The last fatal log entry, else the first line that Go prints of a panic, else the last error."""
+    """Return the last fatal log entry, else the first line that Go prints of a panic, else the last error."""
     entries = [_parse_log_line(line) for line in lines]
     fatal = [message for level, message in entries if level in ("fatal", "panic")]
     plain = [message for level, message in entries if level == "plain"]
@@ -164,7 +164,7 @@ def _find_last_error(lines: list[str]) -> str:
 
 
 def _parse_log_line(line: str) -> tuple[str, str]:
-    """The level and message of a line of etcd's log. Its flag parser and the Go runtime print no JSON."""
+    """Return the level and message of a line of etcd's log. Its flag parser and the Go runtime print no JSON."""
     entry = parse_object(line)
     if not entry:
         is_error = line.startswith(("panic: ", "fatal error: ")) or _CONFIGURATION_ERRORS.search(line)

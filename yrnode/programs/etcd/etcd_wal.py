@@ -27,7 +27,7 @@ _INITIAL_TYPES = (4, 1, 5)
 
 
 def read_wal_identity(directory: Path) -> tuple[int, int] | None:
-    """etcd's ids of the cluster and of the member, None if no file of the log has them."""
+    """Return etcd's IDs of the cluster and of the member, or None if no file of the log has them."""
     with contextlib.suppress(OSError):
         for path in sorted(directory.glob("*.wal")):
             with open_regular(path) as f:
@@ -54,5 +54,5 @@ def is_wal_unused(directory: Path) -> bool:
 
 
 def _decode_number(encoded: bytes) -> int:
-    """Each byte has seven bits of the number, the lowest first."""
+    """Decode a varint. Each byte has seven bits of the number, the lowest first."""
     return sum((byte & 0x7F) << 7 * index for index, byte in enumerate(encoded))

@@ -42,7 +42,7 @@ def describe_ignored_variables(host: Host, _: Collection[ComponentSpec]) -> list
 
 
 def _check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
-    """It must be new or belong to this node, and no other etcd may use it."""
+    """Check that etcd's directory is new or belongs to this node, and that no other etcd uses it."""
     host = context.host
     owner = context.host.owner
     found = []
@@ -74,7 +74,7 @@ def check_etcd_access(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_etcd_settings(cluster: Cluster) -> Finding:
-    """This needs only the cluster file, so it works on any host."""
+    """Report which hosts can access etcd. This needs only the cluster file, so it works on any host."""
     if cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None:
         return Finding.ok(ACCESS, "with a client certificate")
     endpoints = list_open_endpoints(cluster)

@@ -111,7 +111,10 @@ class EtcdWriteCheck(Check):
 
 
 class EtcdAlarmCheck(Check):
-    """Alarms of all members and the database size. A restart does not help: an alarm remains until it is disarmed."""
+    """Checks the alarms of all members and the database size.
+
+    A restart does not help: an alarm remains until it is disarmed.
+    """
 
     params: EtcdParams
 
@@ -136,7 +139,9 @@ def format_alarms(alarms: Sequence[Alarm]) -> str:
 
 
 def build_alarm_commands(status: Status, etcdctl: str) -> tuple[str, ...]:
-    """The commands that clear a NOSPACE alarm, in order. An operator runs them, because compacting removes history.
+    """Return the commands that clear a NOSPACE alarm, in order.
+
+    An operator runs them, because compacting removes history.
 
     `etcdctl`: the beginning of each command. Empty for other alarms: a corrupt database must be examined first.
     """

@@ -52,7 +52,7 @@ class MemberList:
         return max(filter(None, found), key=lambda active: bool(active.etcd_data_id), default=None)
 
     async def read_cluster_version(self) -> str:
-        """Empty if no member reports one."""
+        """Return etcd's cluster version, or an empty string if no member reports one."""
         urls = get_etcd_client_urls(self.get_cluster()).values()
         answers = await asyncio.gather(*map(self.client.read_versions, urls))
         return next((answer.cluster for answer in answers if answer.cluster not in UNDECIDED), "")
@@ -82,7 +82,10 @@ class MemberList:
         return 0
 
     async def _promote_member(self, urls: list[str], step: EtcdMemberStep) -> None:
-        """With users, only the leader accepts it: the others forward it without the login."""
+        """Try the promotion at each member in turn.
+
+        With users, only the leader accepts it: the others forward it without the login.
+        """
         errors = []
         for url in urls:
             try:

@@ -111,7 +111,7 @@ class EtcdMembership(LifecycleHooks):
         self._unreachable_since: dict[str, float] = {}
 
     def extend_check_context(self, context: CheckContext) -> CheckContext:
-        """The checks of this member need clients that talk to it alone."""
+        """Give the checks their own clients of etcd. The checks of this member need clients that talk to it alone."""
         return replace(context, store=self._local_store, member_client=self._member_client)
 
     def list_start_conditions(self) -> Sequence[StartCondition]:
@@ -133,7 +133,10 @@ class EtcdMembership(LifecycleHooks):
         return await asyncio.to_thread(etcd_data_dir.claim_data_dir, self._view.spec, self._context.owner.name)
 
     async def _prepare_newcomer(self) -> None:
-        """Data of an earlier membership are outdated. And new members must not create a cluster without the old."""
+        """Set aside the data of an earlier membership.
+
+        Data of an earlier membership are outdated. And new members must not create a cluster without the old.
+        """
         if not (self._is_newcomer or (self._was_replaced and len(self._members.peer_urls) > 1)):
             return
         known = SavedMembership(etcd_data_id=self._node_state.cluster.etcd_data_id)
@@ -191,7 +194,10 @@ class EtcdMembership(LifecycleHooks):
         return None
 
     async def _choose_program(self) -> Cause | None:
-        """The data may have changed since the spec was built. A member that joins gets those of its cluster."""
+        """Choose the etcd program for this start.
+
+        The data may have changed since the spec was built. A member that joins gets those of its cluster.
+        """
         spec = self._view.spec
         if not spec.program_choices:
             return None
@@ -205,7 +211,9 @@ class EtcdMembership(LifecycleHooks):
         return await asyncio.to_thread(program_choice.check_data, program, spec.env, self._data_dir)
 
     async def _prepare_single_member(self) -> None:
-        """Without data it gets a token of its own, from which etcd derives the IDs that it then keeps in its data.
+        """Prepare the start of the only member.
+
+        Without data it gets a token of its own, from which etcd derives the IDs that it then keeps in its data.
 
         With the IDs of an earlier cluster that began on this node, it would follow the leader of that one.
         """
@@ -310,7 +318,7 @@ class EtcdMembership(LifecycleHooks):
         self._start_completion(instance.id)
 
     def _start_completion(self, instance: str) -> None:
-        """Once for each instance, and again after each change of `etcd.nodes`."""
+        """Begin to complete the member list, once for each instance, and again after each change of `etcd.nodes`."""
         nodes = tuple(self._members.peer_urls)
         if len(nodes) > 1 and self._completing != (instance, *nodes):
             self._completing = (instance, *nodes)

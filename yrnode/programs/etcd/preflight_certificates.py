@@ -52,7 +52,7 @@ def check_certificates(context: PreflightContext) -> list[Finding]:
 
 
 def find_foreign_certificates(cluster: Cluster, node: str) -> Iterator[Finding]:
-    """Files in the directory of `etcd.tls` that belong to another CA or to another node."""
+    """Report the files in the directory of `etcd.tls` that belong to another CA or to another node."""
     tls = cluster.etcd.tls
     if tls is None or tls.directory is None or tls.cert is None or tls.key is None or cluster.etcd.external:
         return
@@ -80,7 +80,7 @@ def find_foreign_certificates(cluster: Cluster, node: str) -> Iterator[Finding]:
 
 
 def evaluate_certificates(file: Path, expiry: float, now: float, advice: str) -> Finding:
-    """`expiry` and `now` are wall seconds."""
+    """Report whether a certificate has expired, or will soon. `expiry` and `now` are wall seconds."""
     date = time.strftime("%Y-%m-%d", time.gmtime(expiry))
     days = (expiry - now) / DAY_S
     if days <= 0:

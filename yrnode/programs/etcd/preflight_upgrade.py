@@ -27,7 +27,10 @@ _MAX_ANSWER_BYTES = 4096
 
 
 def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
-    """Another check reports a program without a version."""
+    """Check that the installed etcd can replace the one that runs or has written the data.
+
+    Another check reports a program without a version.
+    """
     spec = next((spec for spec in context.specs if spec.name == ETCD_COMPONENT), None)
     owner = context.host.owner
     prefix = orphans.build_mark_prefix(owner.name, ETCD_COMPONENT)
@@ -43,7 +46,10 @@ def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]:
-    """`cluster`: the version of the data, which rises when all members have been upgraded."""
+    """Check the step from the running version of etcd to the new one.
+
+    `cluster`: the version of the data, which rises when all members have been upgraded.
+    """
     running_key = parse_version(running)
     new_key = parse_version(new)
     if running_key is None or new_key is None:
@@ -73,7 +79,10 @@ def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]
 
 
 def can_open_data(version: str, data_version: str) -> bool:
-    """etcd supports the data of its own minor version and of the one before. True if a version is not known."""
+    """Whether this etcd can open the data, which must be of its own minor version or of the one before.
+
+    True if a version is not known.
+    """
     key = parse_version(version)
     data_key = parse_version(data_version)
     if key is None or data_key is None:
@@ -98,7 +107,7 @@ def _read_new_version(spec: ComponentSpec) -> str:
 
 
 def _read_running_versions(context: PreflightContext, url: str) -> tuple[str, str]:
-    """The versions of the member and of its cluster. This request needs no user and no quorum."""
+    """Return the versions of the member and of its cluster. This request needs no user and no quorum."""
     address = urlsplit(url).netloc
     connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
     if url.startswith("https"):

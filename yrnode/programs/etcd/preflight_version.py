@@ -19,7 +19,7 @@ VERSION_LINE = re.compile(r"etcd Version:\s*(\S+)")
 
 
 def build_platform_variables() -> dict[str, str]:
-    """Required by etcd 3.4 on this platform, ignored by later versions."""
+    """Return the variables that etcd 3.4 requires on this platform. Later versions ignore them."""
     return {"ETCD_UNSUPPORTED_ARCH": "arm64"} if platform.machine() == "aarch64" else {}
 
 

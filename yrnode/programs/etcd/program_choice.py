@@ -44,7 +44,10 @@ def list_executables(host: Host) -> list[Executable]:
 
 
 def list_choices(host: Host) -> tuple[str, ...]:
-    """Empty if `bin.etcd` names another program or a path."""
+    """List the etcd programs among which a start chooses.
+
+    There are none if `bin.etcd` names another program or a path.
+    """
     return tuple(list_programs("etcd", host.caller_env.get("PATH"))) if host.cluster.bin.etcd[0] == "etcd" else ()
 
 
@@ -87,7 +90,10 @@ def check_data(program: str, env: Mapping[str, str], data_dir: Path) -> Cause | 
 
 
 def find_drawbacks(version: str, data_version: str, last_version: str) -> Drawbacks:
-    """`last_version`: with which the member was last ready. Each version is empty if it is not known."""
+    """Find the drawbacks of starting this version of etcd.
+
+    `last_version`: with which the member was last ready. Each version is empty if it is not known.
+    """
     if parse_version(version) is None:
         return Drawbacks(has_no_version=True)
     is_lossy = can_lose_data(version)
@@ -103,7 +109,10 @@ def find_drawbacks(version: str, data_version: str, last_version: str) -> Drawba
 
 
 def _read_program_version(program: str, env: Mapping[str, str]) -> str:
-    """Empty if it reports none. Root does not run a program that every user can change."""
+    """Return the program's version, or an empty string if it reports none.
+
+    Root does not run a program that every user can change.
+    """
     try:
         status = os.stat(program)
     except OSError:

@@ -38,7 +38,10 @@ ALLOCATOR = {"PYTHONMALLOC": "malloc"}
 
 
 def build_command(settings: messages.RelaySettings, without: tuple[str, ...] = ()) -> tuple[str, ...]:
-    """Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python."""
+    """Build the relay's command line.
+
+    Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python.
+    """
     argument = json.dumps({key: value for key, value in asdict(settings).items() if key not in without})
     return sys.executable, "-s", str(Path(relay.__file__).with_name("__main__.py")), argument
 

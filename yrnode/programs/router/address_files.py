@@ -35,7 +35,10 @@ _BIN = os.path.realpath("/bin")
 
 @dataclass(frozen=True)
 class AddressSettings:
-    """`shared`: the routers' address. `own`, `peers`: those of the nodes. `position`: in `router.nodes`."""
+    """The settings of the virtual IP on one node.
+
+    `shared`: the routers' address. `own`, `peers`: those of the nodes. `position`: in `router.nodes`.
+    """
 
     shared: str
     port: int
@@ -50,7 +53,7 @@ class AddressSettings:
 
     @property
     def router_id(self) -> int:
-        """VRRP has 1 to 255."""
+        """The virtual router ID, which VRRP limits to 1 to 255."""
         return IPv4Address(self.shared).packed[-1] or 255
 
 
@@ -59,7 +62,10 @@ def get_table_name(address: str) -> str:
 
 
 def format_keepalived_config(settings: AddressSettings, directory: Path, repair_script: Path) -> str:
-    """`directory`: of the files that the daemon writes. They stay when it ends."""
+    """Return keepalived's configuration file.
+
+    `directory`: of the files that the daemon writes. They stay when it ends.
+    """
     priority = max(_HIGHEST_PRIORITY - _PRIORITY_STEP * settings.position, 1)
     peers = "".join(f"        {peer}\n" for peer in settings.peers)
     return f"""\
@@ -122,7 +128,10 @@ vrrp_instance router {{
 
 
 def format_rules(settings: AddressSettings) -> str:
-    """Loading them again replaces the rules, and keeps the sets and the connections."""
+    """Return the nftables rules of the virtual IP.
+
+    Loading them again replaces the rules, and keeps the sets and the connections.
+    """
     service = f"ip daddr {settings.shared} tcp dport {settings.port}"
     advertisement = f"ip protocol 112 @th,8,8 {settings.router_id}"
     sets = {peer: f"left_{_to_name(peer)}" for peer in settings.peers}
@@ -168,18 +177,24 @@ table ip {settings.table} {{
 
 
 def format_repair_script(settings: AddressSettings, nft: tuple[str, ...], rules_file: Path) -> str:
-    """The reload of a firewall may remove all tables. The address would then reach no router."""
+    """Return the script that loads the rules again.
+
+    The reload of a firewall may remove all tables. The address would then reach no router.
+    """
     find = shlex.join((*nft, "list", "chain", "ip", settings.table, "translate"))
     return f"{find} || {shlex.join((*nft, '--file', str(rules_file)))}\n"
 
 
 def format_config_flag(file: Path) -> str:
-    """keepalived reads the path as a pattern."""
+    """Return the flag for keepalived's configuration file, escaped because keepalived reads the path as a pattern."""
     return "--use-file=" + re.sub(r"[][*?{}\\]", r"\\\g<0>", str(file))
 
 
 def _format_script_command(script: Path) -> str:
-    """Some builds of keepalived put each word in single quotes for a shell, so no escape works for all."""
+    """Return the command with which keepalived runs the script.
+
+    Some builds of keepalived put each word in single quotes for a shell, so no escape works for all.
+    """
     if not re.search(r"['\\]", str(script)):
         return f"{_BIN}/sh '{script}'"
     encoded = base64.b64encode(os.fsencode(shlex.join(("/bin/sh", str(script))))).decode()

@@ -24,7 +24,10 @@ _MUST_BE_IDLE = "this version of the proxy must be idle first; wait, or run: yrn
 
 
 class AscendProxy:
-    """`replicas`: the groups that another one can stand in for. `own_urls`: the backends of the cluster file."""
+    """A client for the API of vllm-ascend's sample proxy.
+
+    `replicas`: the groups that another one can stand in for. `own_urls`: the backends of the cluster file.
+    """
 
     def __init__(
         self,

@@ -15,7 +15,10 @@ from yrnode.programs.vllm.spec.config_file import find_file_args
 
 
 def list_client_keys(cluster: Cluster, name: str, engine_env: Mapping[str, str]) -> tuple[str, ...]:
-    """A decode group without a key has those of its prefill group, to which the router sends one by itself."""
+    """List the API keys that clients may use for the group.
+
+    A decode group without a key has those of its prefill group, to which the router sends one by itself.
+    """
     is_decode = cluster.router is not None and name in cluster.router.decode_groups
     names = (name, *list_peers(cluster, name)) if is_decode else (name,)
     keys = (_list_group_keys(cluster, cluster.groups[each], engine_env) for each in names)
@@ -23,7 +26,7 @@ def list_client_keys(cluster: Cluster, name: str, engine_env: Mapping[str, str])
 
 
 def _list_group_keys(cluster: Cluster, group: Group, engine_env: Mapping[str, str]) -> tuple[str, ...]:
-    """As in vLLM, the flag overrides the config file, and that overrides the variable."""
+    """List the group's API keys. As in vLLM, the flag overrides the config file, and that overrides the variable."""
     head = group, get_head_node(group), 0
     args = merge_rank_args(*head)
     if written := args.get(API_KEY_FLAG) or (find_file_args(args) or {}).get(API_KEY_FLAG):

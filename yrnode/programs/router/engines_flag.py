@@ -34,7 +34,7 @@ def remove_flag(argv: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _read_version(spec: ComponentSpec) -> str:
-    """Only the program that cargo builds has `--version`."""
+    """Return the router's version, or an empty string. Only the program that cargo builds has `--version`."""
     try:
         if python := find_python_command(spec.program, spec.env):
             return str(run_query(_QUERY, python, spec, name="vllm-router") or "")

@@ -33,7 +33,10 @@ def _find_router(host: Host) -> Router | None:
 
 
 def _build_environment(host: Host) -> dict[str, str]:
-    """The PATH of a service manager or of sudo may lack the directories of both programs."""
+    """Build keepalived's environment.
+
+    The PATH of a service manager or of sudo may lack the directories of both programs.
+    """
     return {**host.engine_env, "PATH": f"{host.engine_env.get('PATH', '/usr/bin:/bin')}:/usr/sbin:/sbin"}
 
 
@@ -44,7 +47,7 @@ def list_executables(host: Host) -> list[Executable]:
 
 
 def build_settings(host: Host) -> AddressSettings | None:
-    """None if this node runs no keepalived."""
+    """Build the settings of the virtual IP, or return None if this node runs no keepalived."""
     router = _find_router(host)
     if router is None or router.address is None:
         return None
@@ -109,5 +112,5 @@ def build_specs(host: Host) -> list[ComponentSpec]:
 
 
 def build_reload_command(spec: ComponentSpec) -> tuple[str, ...]:
-    """The command that only loads the rules."""
+    """Return the command that only loads the rules."""
     return (*spec.argv[:_LOADING_WORDS], "true")

@@ -40,7 +40,10 @@ def check_keepalived(context: PreflightContext) -> list[Finding]:
 
 
 def _evaluate_rules(result: CommandResult) -> list[Finding]:
-    """Errors of the kernel do not count, because a check may lack the privileges or the modules of a start."""
+    """Warn if nft cannot parse the rules.
+
+    Errors of the kernel do not count, because a check may lack the privileges or the modules of a start.
+    """
     syntax_error = re.search("syntax error.*", result.stderr)
     if not syntax_error and not _CRASH.match(result.error):
         return []
@@ -50,7 +53,10 @@ def _evaluate_rules(result: CommandResult) -> list[Finding]:
 
 
 def _evaluate_test(error: str, log: str) -> Finding:
-    """At a start it only logs an unknown keyword. It would then keep the address during a drain, for example."""
+    """Evaluate keepalived's test of its configuration.
+
+    At a start it only logs an unknown keyword. It would then keep the address during a drain, for example.
+    """
     if unknown := _UNKNOWN_KEYWORD.search(log):
         message = f"bin.keepalived does not know the keyword {unknown[1]}"
         return Finding.blocker(NAME, message, "all keywords of its configuration", "install 2.1.5 or later")

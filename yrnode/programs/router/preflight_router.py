@@ -68,7 +68,10 @@ def check_router_flags(context: PreflightContext) -> list[Finding]:
 
 
 def _list_known_flags(context: PreflightContext, router: Router, spec: ComponentSpec) -> set[str]:
-    """A script is only read, because some import vLLM before they print their help."""
+    """List the flags that the router accepts.
+
+    A script is only read, because some import vLLM before they print their help.
+    """
     program = find_program(router_spec.find_program(context.host, router)[1], context.host.engine_env)
     if router.script is not None:
         text = read_text(router.script)

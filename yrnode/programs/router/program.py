@@ -20,7 +20,10 @@ from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
-    """With `kind: relay`, the router's spec is built in `programs/relay/`."""
+    """Build the specs of keepalived and of the router.
+
+    With `kind: relay`, the router's spec is built in `programs/relay/`.
+    """
     specs = keepalived_spec.build_specs(host)
     if router := router_spec.find_foreign_router(host):
         specs.append(router_spec.build_spec(host, router))

@@ -119,7 +119,10 @@ def _list_backends(cluster: Cluster) -> list[str]:
 
 
 def _select_gateway(cluster: Cluster, router: Router) -> Settings:
-    """It changes the router's flags. The key is absent otherwise, so that stored digests stay valid."""
+    """Return the setting for several models behind vllm-router.
+
+    It changes the router's flags. The key is absent otherwise, so that stored digests stay valid.
+    """
     is_needed = build_router_layout(cluster).models and not router.prefill
     return {"several models behind the router": True} if is_needed else {}
 

@@ -23,14 +23,17 @@ class RouterUnreachable(RouterError):
 
 
 class RouterBusy(RouterError):
-    """It takes the backend again only when it has no requests, or after a restart."""
+    """The router takes the backend again only when that has no requests, or after a restart."""
 
 
 class RouterClient(Protocol):
-    """Every method ends within `timeout_s`. RouterError if the request failed, or may have failed."""
+    """A client for the API that manages a router's backends.
+
+    Every method ends within `timeout_s`. RouterError if the request failed, or may have failed.
+    """
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
-        """The URLs of all backends, including those that are being removed."""
+        """Return the URLs of all backends, including those that are being removed."""
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
         """Add the backend, or keep it if the router has it already. It may be listed only later."""
@@ -40,13 +43,16 @@ class RouterClient(Protocol):
 
 
 def build_headers(key: str = "", secret: str = "") -> dict[str, str]:
-    """`key`: the API key, for the router. `secret`: the credential of this node, for a relay."""
+    """Build the headers that authenticate a request.
+
+    `key`: the API key, for the router. `secret`: the credential of this node, for a relay.
+    """
     headers = {"Authorization": key and f"Bearer {key}", NODE_HEADER: secret}
     return {name: value for name, value in headers.items() if value}
 
 
 async def request_router(http: aiohttp.ClientSession, method: str, url: str, timeout_s: float, **options: Any) -> Any:
-    """The JSON, or else the text, of a response with status 200. RouterError for everything else."""
+    """Return the JSON, or else the text, of a response with status 200. RouterError for everything else."""
     timeout = aiohttp.ClientTimeout(total=timeout_s)
     try:
         status, body = await send_request(http, method, url, allow_redirects=False, timeout=timeout, **options)

@@ -55,7 +55,7 @@ class RouterContext:
 
 
 class RouterCompletionCheck(Check):
-    """measurements: those of `completion` in `Measurements`, and `refused`."""
+    """Sends a completion through the router. Measurements: those of `completion` in `Measurements`, and `refused`."""
 
     params: RouterTestParams
 
@@ -142,7 +142,10 @@ class RouterCompletionCheck(Check):
         return result is not None
 
     async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
-        """A router or a rank with a full queue answers with an error. None while that is not decided."""
+        """Evaluate the response to the test.
+
+        A router or a rank with a full queue answers with an error. None while that is not decided.
+        """
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
         if busy and route.is_overloaded and "unavailable" in result.measurements:
             return not_tested(
@@ -159,13 +162,16 @@ class RouterCompletionCheck(Check):
         return result
 
     def _excuse(self, detail: str) -> CheckResult | None:
-        """The work must last for the timeout, because other checks also make a rank generate for a moment."""
+        """Report the test as queued behind clients, or return None.
+
+        The work must last for the timeout, because other checks also make a rank generate for a moment.
+        """
         self._working_since = self._working_since or self.get_time()
         is_lasting = self.get_time() - self._working_since >= self.params["answer_s"]
         return not_tested(f"the ranks are serving clients; {detail}", queued=1) if is_lasting else None
 
     async def _evaluate_wait(self, route: RequestRoute) -> CheckResult | None:
-        """None while the wait shows nothing new."""
+        """Return the result for a request that still waits, or None while the wait shows nothing new."""
         busy = await self._find_busy_rank(route)
         now = self.get_time()
         timeout_s = self.params["answer_s"]
@@ -223,7 +229,7 @@ class RouterCompletionCheck(Check):
         return replace(self._last, detail=detail, measurements=measurements)
 
     async def _find_busy_rank(self, route: RequestRoute) -> ModelServer | None:
-        """The first one that has a request, or may have one. Those that give the answers come first."""
+        """Find the first rank that has a request, or may have one. Those that give the answers come first."""
         for group in dict.fromkeys((*route.answering, *route.groups)):
             for server in self._ranks.list_servers(group):
                 if await count_unfinished_requests(self.context.http, server.url, READ_TIMEOUT_S) != 0:

@@ -11,8 +11,11 @@ from yrnode.programs.router.router_completion import RouterContext
 
 
 class RouterHealthCheck(HttpCheck):
-    """vllm-router answers 503 when its backends do not work, and the encoder proxy when a single one does not. No
-    restart of the router repairs that."""
+    """Requests the router's health URL.
+
+    vllm-router answers 503 when its backends do not work, and the encoder proxy when a single one does not. No
+    restart of the router repairs that.
+    """
 
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
         lacks_group = self.context.get_shared(RouterContext).lacks_group

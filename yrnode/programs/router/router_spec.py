@@ -62,7 +62,7 @@ NO_BREAKER_FLAG = "disable-circuit-breaker"
 
 
 def find_node_router(host: Host) -> Router | None:
-    """None if this node runs no router."""
+    """Return the router if this node runs one."""
     router = host.cluster.router
     return router if router and host.node in router.all_nodes else None
 
@@ -74,7 +74,7 @@ def find_foreign_router(host: Host) -> Router | None:
 
 
 def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
-    """The key of the cluster file that names the router's program, and its command."""
+    """Return the key of the cluster file that names the router's program, and its command."""
     programs = host.cluster.bin
     if router.is_sample_proxy:
         return "bin.python", programs.python or (_choose_python(host, router),)
@@ -84,7 +84,7 @@ def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
 
 
 def _choose_python(host: Host, router: Router) -> str:
-    """vLLM depends on the sample proxy's packages, and yrnode does not.
+    """Choose the Python that runs the sample proxy. vLLM depends on the sample proxy's packages, and yrnode does not.
 
     If yrnode's environment has all that the script imports, its Python is kept: the router's user may be unable to
     run vLLM's.
@@ -173,7 +173,7 @@ def build_request_checks(host: Host, url: str, gate: CheckSpec) -> tuple[CheckSp
 
 
 def find_prompt_hazard(cluster: Cluster) -> str:
-    """Why a request through the router would reach a decode rank as an ordinary prompt, or an empty string."""
+    """Return why a request through the router would reach a decode rank as an ordinary prompt, or an empty string."""
     router = cluster.router
     if router is None or router.kind == "command":
         return ""
@@ -198,7 +198,7 @@ def find_metrics_address(router: Router) -> tuple[str, int] | None:
 
 
 def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:
-    """The arguments that follow from the cluster file. The `args` of the router override them."""
+    """Return the arguments that follow from the cluster file. The `args` of the router override them."""
     address = {"host": host.address, "port": str(router.port)}
     if router.is_sample_proxy:
         poll = {"waiting-retry-interval": str(BACKEND_POLL_PERIOD_S)} if router.kind == "ascend-proxy" else {}
@@ -219,7 +219,10 @@ def _turns_breaker_off(router: Router) -> bool:
 
 
 def _derive_relay_arguments(host: Host, router: Router) -> dict[str, Any]:
-    """With retries of its own, the router would give a deadly request to every replica."""
+    """Return the router's arguments behind a relay.
+
+    With retries of its own, the router would give a deadly request to every replica.
+    """
     if router.relay is None or router.kind == "command":
         return {}
     no_retries = {"max-retries": "1"} if router.is_sample_proxy else {"disable-retries": True}
@@ -231,7 +234,7 @@ def _needs_gateway(layout: RouterLayout) -> bool:
 
 
 def _list_initial_backends(host: Host, router: Router) -> dict[str, Any]:
-    """All backends, because a sample proxy cannot start without any."""
+    """List all backends, because a sample proxy cannot start without any."""
     backends = [(backend.role, urlsplit(backend.url)) for backend in list_backends(host.cluster)]
     if any(url.scheme != "http" or url.path for _, url in backends):
         raise UsageError(f"router.kind: {router.kind} reaches servers by plain http without a path; use vllm-router")
@@ -259,7 +262,10 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
 
 
 def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
-    """For a vllm-router that validates keys. It passes a client's key on, so it has to accept that of the ranks."""
+    """Return the API key for a vllm-router that validates keys.
+
+    It passes a client's key on, so it has to accept that of the ranks.
+    """
     if cluster.router is None or cluster.router.kind != "vllm-router":
         return ""
     group = cluster.groups[list_answering_groups(cluster)[0]]
@@ -278,7 +284,7 @@ def create_client(
     env: Mapping[str, str],
     secret: str = "",
 ) -> RouterClient | None:
-    """For the API of one router. None without a router, and for one without a known API.
+    """Create a client for the API of one router. None without a router, and for one without a known API.
 
     `layout`: that of the router's own revision. In `cluster`, its groups may run other ones. `env`: after the
     scripts of `env_from`. `secret`: the credential of this node.
@@ -300,7 +306,7 @@ def create_client(
 
 
 def list_completion_params(host: Host, url: str) -> dict[str, ServerParams]:
-    """The parameters of a completion through the router, for each group that gives answers."""
+    """Return the parameters of a completion through the router, for each group that gives answers."""
     params = {}
     for name in list_answering_groups(host.cluster):
         group = host.cluster.groups[name]

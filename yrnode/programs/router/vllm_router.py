@@ -26,13 +26,16 @@ _REJECTED_URL = "INVALID_WORKER_URL"
 
 
 def count_engines(router: Router) -> int:
-    """How many the router assumes behind each server."""
+    """Return how many the router assumes behind each server."""
     value = str(router.args.get(ENGINES_FLAG))
     return int(value) if re.fullmatch("[1-9][0-9]{0,3}", value) else 1
 
 
 class VllmRouter:
-    """`models`: the served model's name, by group. Empty without --enable-igw. `engines`: see `count_engines`."""
+    """A client for the API of vllm-router.
+
+    `models`: the served model's name, by group. Empty without --enable-igw. `engines`: see `count_engines`.
+    """
 
     def __init__(
         self,
@@ -78,7 +81,7 @@ class VllmRouter:
             await self._request("POST", "remove_worker", timeout_s, params={"url": url})
 
     def _list_workers(self, backend: Backend) -> list[str]:
-        """The URLs that stand for the backend in requests to the router."""
+        """Return the URLs that stand for the backend in requests to the router."""
         if self._models and self._engines > 1 and backend.role is Role.REGULAR:
             return [f"{backend.url}@{engine}" for engine in range(self._engines)]
         return [backend.url]

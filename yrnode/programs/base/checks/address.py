@@ -32,7 +32,7 @@ def needs_address_check(cluster: Cluster, node: str) -> bool:
 
 
 def check_address(cluster: Cluster, node: str) -> CheckResult:
-    """Blocks for up to a second."""
+    """Check that this machine has the node's address, and not that of another node. Blocks for up to a second."""
     address = cluster.nodes[node].address
     nic = find_interface(address)
     if nic is None:

@@ -50,7 +50,7 @@ class CheckContext:
     """What only the checks of one program share, by its class, or by its class and names."""
 
     def get_shared(self, shared_class: type[T], *names: str) -> T:
-        """This node's one object of the class, or its one for `names`, such as that of a group.
+        """Return this node's one object of the class, or its one for `names`, such as that of a group.
 
         It is created without arguments unless the daemon has provided it.
         """

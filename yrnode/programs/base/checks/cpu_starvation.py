@@ -25,7 +25,10 @@ MAX_EXCUSED_S = 60.0
 
 
 class CpuStarvationGuard:
-    """For one check of one instance: `measure_probe` around each probe, then `adjust_result`."""
+    """Allows for a lack of CPU time in one check.
+
+    Call `measure_probe` around each probe of one instance, and then `adjust_result`.
+    """
 
     def __init__(self, check: Check) -> None:
         self._check = check
@@ -69,7 +72,10 @@ class CpuStarvationGuard:
 
 
 def read_cpu_wait_times(pid: int) -> dict[str, int]:
-    """For how many nanoseconds each thread has waited for a CPU; empty if the kernel does not count this."""
+    """Return for how many nanoseconds each thread has waited for a CPU.
+
+    It is empty if the kernel does not count this.
+    """
     wait_times: dict[str, int] = {}
     try:
         for thread in os.listdir(f"/proc/{pid}/task"):

@@ -75,7 +75,7 @@ def find_unwritable(paths: Iterable[Path]) -> str:
 
 
 def explain_write_error(path: Path, error: OSError) -> str:
-    """Why the directory cannot be written: "is full: 0.5 MB free"."""
+    """Return why the directory cannot be written: "is full: 0.5 MB free"."""
     problem = ""
     with contextlib.suppress(OSError):
         problem = _describe_full_disk(os.statvfs(path))
@@ -104,7 +104,10 @@ def _create_probe_file(directory: Path) -> Iterator[int]:
 
 
 def get_disk_usage(roots: Iterable[Path]) -> int:
-    """The bytes that files and directories use. Counts some thousand files of each and does not follow links."""
+    """Return the bytes that files and directories use.
+
+    Counts some thousand files of each and does not follow links.
+    """
     used = 0
     for path in (path for root in roots for path in (str(root), *walk_files(root, MAX_WALKED_FILES))):
         with contextlib.suppress(OSError):
@@ -122,7 +125,10 @@ class DiskGrowth:
     _sampled_at: float | None = None
 
     def add_sample(self, now: float, files: Mapping[str, Iterable[Path]]) -> None:
-        """`files`: each component's files and directories. `now` in monotonic seconds."""
+        """Measure the disk usage of each component, and how fast it grows.
+
+        `files`: each component's files and directories. `now` in monotonic seconds.
+        """
         sizes: Counter[tuple[int, str]] = Counter()
         for name, paths in files.items():
             for path in paths:
@@ -135,8 +141,9 @@ class DiskGrowth:
         self._sampled_at = now
 
     def find_fastest_writer(self, device: int | None) -> tuple[str, str]:
-        """The name and description of the component that fills a device: the fastest writer, or else the one with the
-        largest files. Both are empty if there is none."""
+        """Return the name and description of the component that fills a device: the fastest writer, or else the one
+        with the largest files. Both are empty if there is none.
+        """
         writes = (self._rates, _MB / 10, "{} writes {:.1f} MB/s")
         holds = (self._sizes, LOW_BYTES, "{} holds {:.0f} MB")
         for values, minimum, text in (writes, holds):

@@ -56,13 +56,13 @@ async def send_request(
 
 
 def classify_connection_error(error: Exception, url: str) -> CheckResult:
-    """The result of a check that has got no answer from its URL."""
+    """Return the result of a check that has got no response from its URL."""
     result = classify_request_error(error, f"{url}: {describe_request_error(error)}")
     return fail(result.detail, disconnected=1) if result.status is CheckStatus.FAIL else result
 
 
 def classify_request_error(error: BaseException, detail: str) -> CheckResult:
-    """A failure of the server, or unknown if the request failed because of this process."""
+    """Return a failure of the server, or unknown if the request failed because of this process."""
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):
@@ -74,7 +74,7 @@ def classify_request_error(error: BaseException, detail: str) -> CheckResult:
 
 
 def describe_request_error(error: Exception) -> str:
-    """The short reason of a failed request, such as "Connection refused"."""
+    """Return the short reason of a failed request, such as "Connection refused"."""
     cause = getattr(error, "os_error", None) or error
     if isinstance(cause, asyncio.TimeoutError) and not str(cause):
         return "no response in time"

@@ -49,10 +49,10 @@ class LoopMonitor:
         return late_s if late_s > LATE_S else 0.0
 
     def get_time(self) -> float:
-        """Monotonic seconds without the stalls."""
+        """Return monotonic seconds without the stalls."""
         return time.monotonic() - self._total_stalled_s - self._get_current_stall_s()
 
     def get_stalled_s(self, since: float) -> float:
-        """The duration of a stall after `since` (monotonic seconds) or shortly before; 0 if there was none."""
+        """Return the duration of a stall after `since` (monotonic seconds) or shortly before; 0 if there was none."""
         recent = self._last_stall_ended_at + RECOVERY_PERIOD_S >= since
         return self._get_current_stall_s() or (self._last_stall_s if recent else 0.0)

@@ -30,7 +30,7 @@ def ping_mount(path: Path, is_written: bool) -> None:
 
 
 def find_mount_point(path: Path) -> str:
-    """Reads only /proc, so links in the path are not followed."""
+    """Return the path's mount point. Only /proc is read, so links in the path are not followed."""
     mounts = parse_mounts(read_text("/proc/self/mountinfo"))
     return next((str(p) for p in (path, *path.parents) if str(p) in mounts), "/")
 

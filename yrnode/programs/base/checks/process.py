@@ -24,7 +24,10 @@ class ProcessStateCheck(Check):
         self._tree = ProcessTree()
 
     def get_blocked_s(self, process: process_table.ProcessInfo) -> float:
-        """0 for a running process, and for one that a debugger has stopped (state t)."""
+        """Return for how long the process has been stopped or blocked.
+
+        It is 0 if a debugger has stopped it (state t).
+        """
         now = self.get_time()
         if process.state not in "TD":
             self._blocked.pop(process.pid, None)
@@ -36,7 +39,7 @@ class ProcessStateCheck(Check):
 
 
 class ProcessCheck(ProcessStateCheck):
-    """measurements: `resting_s`, during a start."""
+    """Checks the state of a component's process. Measurements: `resting_s`, during a start."""
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)

@@ -24,7 +24,10 @@ _PRINT_FIRST_DENIED = 'while [ $# -gt 0 ]; do test "-$1" "$2" || { printf %s "$2
 
 @dataclass(frozen=True)
 class DeniedPath:
-    """`obstacle`: the path itself, or a directory above it that the user cannot enter."""
+    """A path that a component's user cannot read.
+
+    `obstacle`: the path itself, or a directory above it that the user cannot enter.
+    """
 
     path: Path
     obstacle: Path
@@ -71,14 +74,14 @@ def check_accounts(context: PreflightContext) -> list[Finding]:
 
 
 def get_user_key(spec: ComponentSpec) -> str:
-    """The key of the cluster file that names the component's user."""
+    """Return the key of the cluster file that names the component's user."""
     if spec.kind == SERVICE:
         return f"services.{spec.name.rpartition('/')[2]}.user"
     return f"groups.{spec.group}.user" if spec.group else f"{spec.kind}.user"
 
 
 def list_required_paths(spec: ComponentSpec) -> Iterator[Path]:
-    """The program, its interpreter, the files that its command line names (all of a model), and a rank's NPUs."""
+    """Return the program, its interpreter, the files that its command line names (all of a model), and a rank's NPUs."""
     yield Path(spec.argv[0])
     yield Path(find_script_python(spec.argv[:1]))
     if spec.kind == SERVICE:
@@ -130,7 +133,7 @@ def find_denied_path(account: Account, read: Sequence[Path], reached: Sequence[P
 
 
 def evaluate_accounts(key: str, user: str, denied: DeniedPath) -> Finding:
-    """`key`: see `get_user_key`."""
+    """Return the blocker for a path that the user cannot read. `key`: see `get_user_key`."""
     needed = ""
     if denied.path.parent == DEVICES:
         advice = f"add {user} to the group of the NPU driver: usermod -aG HwHiAiUser {user}"

@@ -25,14 +25,14 @@ class _Timex(ctypes.Structure):
 
 @dataclass(frozen=True)
 class ClockSync:
-    """`error_s`: the estimated error of the clock."""
+    """Whether the kernel's clock is synchronised. `error_s`: the estimated error of the clock."""
 
     synchronised: bool
     error_s: float
 
 
 def read_clock_sync() -> ClockSync | None:
-    """None if the kernel does not report it, as in some containers."""
+    """Read the state of the clock, or return None if the kernel does not report it, as in some containers."""
     # With modes 0, adjtimex changes nothing.
     timex = _Timex()
     try:

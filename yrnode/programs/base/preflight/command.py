@@ -22,7 +22,7 @@ KILL_WAIT_S = 0.5
 
 @dataclass(frozen=True)
 class CommandResult:
-    """`output`: its standard output. `error`: why it has failed, else empty."""
+    """The outcome of a command. `output`: its standard output. `error`: why it has failed, else empty."""
 
     output: str
     error: str = ""

@@ -38,7 +38,7 @@ def check_directories(context: PreflightContext) -> list[Finding]:
 def check_socket_path(
     context: PreflightContext, purpose: str, path: Path, limit: int = MAX_SOCKET_PATH_BYTES
 ) -> list[Finding]:
-    """For a path in run_dir. `limit` is in bytes."""
+    """Return a blocker if a socket's path in run_dir is too long. `limit` is in bytes."""
     size = len(os.fsencode(path))
     if size <= limit:
         return []

@@ -22,13 +22,13 @@ def check_file_systems(context: PreflightContext) -> list[Finding]:
 
 
 def get_file_system(path: Path, mounts: Mapping[str, str]) -> str:
-    """The file system of a path, which need not exist yet. Empty if it is unknown."""
+    """Return the file system of a path, which need not exist yet. Empty if it is unknown."""
     path = Path(os.path.realpath(path))
     return next((mounts[str(p)] for p in (path, *path.parents) if str(p) in mounts), "")
 
 
 def evaluate_file_systems(places: Mapping[str, tuple[Path, str]]) -> Finding:
-    """`places`: path and file system, by key of the cluster file."""
+    """Warn of directories on remote file systems. `places`: path and file system, by key of the cluster file."""
     if not any(kind for _, kind in places.values()):
         return Finding.not_applicable(NAME, "not reported by the kernel")
     remote = [f"{key} {path} is on {kind}" for key, (path, kind) in places.items() if kind.startswith(REMOTE)]

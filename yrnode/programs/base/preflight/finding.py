@@ -20,7 +20,10 @@ UNVERIFIED_ON_HARDWARE = "unverified on hardware"
 
 
 class Severity(str, Enum):
-    """With a blocker, `yrnode check` exits with code 1. Not applicable: there is nothing to check on this host."""
+    """How serious a finding is.
+
+    With a blocker, `yrnode check` exits with code 1. Not applicable: there is nothing to check on this host.
+    """
 
     BLOCKER = "blocker"
     WARNING = "warning"
@@ -155,7 +158,7 @@ class PreflightContext:
         return [spec for spec in self.specs if spec.kind == kind]
 
     def read_host_file(self, path: str) -> str:
-        """The text of a small file, or an empty string if it cannot be read."""
+        """Return the text of a small file, or an empty string if it cannot be read."""
         return read_text(self.root / path.lstrip("/"))
 
 

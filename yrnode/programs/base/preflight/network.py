@@ -25,7 +25,10 @@ def check_network(context: PreflightContext) -> list[Finding]:
 def evaluate_network_interface(
     node: str, address: str, nic: str | None, interfaces: Interfaces, up: frozenset[str]
 ) -> Finding:
-    """`nic`: from the cluster file. A missing address only gets a warning here, because it blocks the ports too."""
+    """Check the node's network interface against its address.
+
+    `nic`: from the cluster file. A missing address only gets a warning here, because it blocks the ports too.
+    """
     owner = find_interface(address, interfaces)
     if nic is not None and nic not in interfaces:
         needed = f"one of {', '.join(sorted(interfaces))}"

@@ -20,7 +20,7 @@ def run_concurrently(checks: NamedChecks, context: PreflightContext, timeout_s: 
 
 
 def run_each(checks: NamedChecks, context: PreflightContext, timeout_s: float) -> list[list[Finding]]:
-    """The same, with one list for each check."""
+    """Run the checks, and return one list of findings for each."""
     message = f"no result within {timeout_s:g} s"
     advice = "look for a mount or a driver that does not respond"
     found = [[Finding.warning(name, message, "", advice).as_unchecked(timed_out=True)] for name, _ in checks]

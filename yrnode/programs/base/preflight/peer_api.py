@@ -20,7 +20,10 @@ def check_peer_api(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_peer_api(cluster: Cluster, node: str) -> list[Finding]:
-    """Other faults of the certificates have their own check."""
+    """Check that the node can serve its API to the other nodes.
+
+    Other faults of the certificates have their own check.
+    """
     tls = cluster.etcd.tls
     if tls is None or tls.cert is None or tls.key is None or cluster.has_one_node:
         return []

@@ -21,7 +21,10 @@ _RESERVED = "/proc/sys/net/ipv4/ip_local_reserved_ports"
 
 
 def check_ports(context: PreflightContext) -> list[Finding]:
-    """A port in use only delays the start of its component, so `yrnode run` starts anyway."""
+    """Check that the components' ports are free.
+
+    A port in use only delays the start of its component, so `yrnode run` starts anyway.
+    """
     host = context.host
     found = []
     for spec in context.specs:
@@ -52,7 +55,7 @@ def check_ports(context: PreflightContext) -> list[Finding]:
 
 
 def _check_own_port(address: str, port: int | None, key: str, effect: str) -> list[Finding]:
-    """A port of the daemon itself, which starts without it."""
+    """Check a port of the daemon itself, which starts without it."""
     conflict = ports.find_port_conflict(address, port) if port else None
     if conflict is None or not conflict.in_use:
         return []
@@ -87,7 +90,10 @@ def check_port_range(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_port_range(usages: Iterable[PortUsage], low: int, high: int, reserved: str) -> Finding:
-    """`reserved`: as in the kernel's file, for example `2379-2380,6600`."""
+    """Check for ports that the kernel may give to outgoing connections.
+
+    `reserved`: as in the kernel's file, for example `2379-2380,6600`.
+    """
     safe = parse_port_spans(reserved)
     unsafe = []
     for usage in usages:
@@ -106,7 +112,7 @@ def evaluate_port_range(usages: Iterable[PortUsage], low: int, high: int, reserv
 
 
 def parse_port_spans(reserved: str) -> set[int]:
-    """The reverse of `format_port_spans`."""
+    """Parse the result of `format_port_spans`."""
     spans = [span.partition("-") for span in reserved.strip().split(",") if span.strip()]
     return {port for first, _, last in spans for port in range(int(first), int(last or first) + 1)}
 

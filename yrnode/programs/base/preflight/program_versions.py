@@ -14,7 +14,10 @@ from yrnode.programs.base.preflight.finding import Executable, Finding
 def check_version(
     name: str, executables: Sequence[Executable], evaluate: Callable[[CommandResult], list[Finding]]
 ) -> list[Finding]:
-    """`executables`: the program, if this node runs it. `evaluate` gets the output of its `--version`."""
+    """Run a program with `--version`, and evaluate its output.
+
+    `executables`: the program, if this node runs it. `evaluate` gets the output of its `--version`.
+    """
     for executable in executables:
         # etcd reads its flags from ETCD_*. Python would write compiled files.
         env = {variable: value for variable, value in executable.env.items() if not variable.startswith("ETCD")}

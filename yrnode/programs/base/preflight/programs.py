@@ -37,7 +37,7 @@ def check_programs(executables: Iterable[Executable]) -> list[Finding]:
 
 
 def check_writable_programs(context: PreflightContext, executables: Iterable[Executable]) -> list[Finding]:
-    """Programs of `bin` that root runs and every user can change."""
+    """Return a blocker for each program of `bin` that root runs and every user can change."""
     run_by_root = {word for spec in context.specs if spec.account is None for word in spec.argv}
     found = []
     host = context.host

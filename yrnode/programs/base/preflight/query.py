@@ -37,7 +37,10 @@ class NoResult(Exception):
 
 @dataclass(frozen=True)
 class Query:
-    """`must_avoid_npus`: it runs only if it can be kept from opening an NPU."""
+    """A function that runs in a component's Python.
+
+    `must_avoid_npus`: it runs only if it can be kept from opening an NPU.
+    """
 
     file: Path
     function: str
@@ -88,7 +91,7 @@ def run_as_component(
 
 
 def list_variables(spec: ComponentSpec) -> dict[str, str]:
-    """The component's variables, without those that have no value yet."""
+    """Return the component's variables, without those that have no value yet."""
     return {name: value for name, value in spec.env.items() if value != NIC_PLACEHOLDER}
 
 
@@ -134,7 +137,7 @@ def _run_in_sandbox(settings: Mapping[str, object], request: object, timeout_s: 
 
 @contextlib.contextmanager
 def _open_json(data: object) -> Iterator[int]:
-    """The descriptor of a file without a name. Unlike a command line, it is not visible to other users."""
+    """Return the descriptor of a file without a name. Unlike a command line, it is not visible to other users."""
     with tempfile.TemporaryFile("w+") as file:
         json.dump(data, file)
         file.seek(0)

@@ -10,14 +10,14 @@ from pathlib import Path
 
 
 def find_package(name: str) -> Path | None:
-    """Its directory. This does not import the package, which would take long."""
+    """Return the package's directory, if it is installed. This does not import the package, which would take long."""
     spec = importlib.util.find_spec(name)
     directories = (spec.submodule_search_locations or ()) if spec else ()
     return next((Path(directory).absolute() for directory in directories), None)
 
 
 def list_required_imports(statements: Iterable[ast.stmt]) -> Iterator[ast.stmt]:
-    """The imports of a module and its constructors that have no condition and no fallback."""
+    """Return the imports of a module and its constructors that have no condition and no fallback."""
     for statement in statements:
         match statement:
             case ast.Import() | ast.ImportFrom(level=0):

@@ -29,7 +29,10 @@ def forbid_network(event: str, _: object) -> None:
 
 
 def isolate_environment() -> None:
-    """Called after Python has started, so that it has found the packages in the user's real home directory."""
+    """Isolate the query from the host's files, the network and the ranks' ports.
+
+    Called after Python has started, so that it has found the packages in the user's real home directory.
+    """
     os.environ.update(dict.fromkeys(WRITTEN_DIRECTORIES, os.getcwd()))
     os.environ.update(HF_HUB_OFFLINE="1", VLLM_NO_USAGE_STATS="1", PYTHONDONTWRITEBYTECODE="1")
     # vLLM would bind this port, which a rank that is starting may need.
@@ -37,7 +40,10 @@ def isolate_environment() -> None:
 
 
 def reject_hidden_directories() -> None:
-    """Root has no capabilities here, so a package that the component finds could seem to be missing."""
+    """Exit if a directory of the search paths cannot be entered.
+
+    Root has no capabilities here, so a package that the component finds could seem to be missing.
+    """
     directories = [*sys.path, *os.environ.get("LD_LIBRARY_PATH", "").split(":")]
     for directory in filter(None, directories):
         try:

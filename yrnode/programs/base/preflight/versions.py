@@ -31,7 +31,7 @@ def parse_version(text: str) -> Key | None:
 
 
 def is_at_least(text: str, minimum: str) -> bool | None:
-    """None if one of them is not a version."""
+    """Return whether the version reaches the minimum, or None if one of them is not a version."""
     version = parse_version(text)
     lowest = parse_version(minimum)
     return None if version is None or lowest is None else version >= lowest

@@ -24,14 +24,14 @@ CAPABILITIES: Mapping[str, int] = {
 
 
 def list_missing_capabilities() -> list[str]:
-    """The names of those that this process does not have. An ordinary user has none."""
+    """Return the names of those that this process does not have. An ordinary user has none."""
     status = Path("/proc/self/status").read_text()
     effective = int(status.partition("CapEff:")[2].split(maxsplit=1)[0], 16)
     return [name for name, bit in CAPABILITIES.items() if not effective >> bit & 1]
 
 
 def find_account(user: str | None) -> Account | None:
-    """The account of `user`. None for yrnode's own user, and if no user is named."""
+    """Return the account of `user`. None for yrnode's own user, and if no user is named."""
     if user is None:
         return None
     entry = _find_user(user)
@@ -44,7 +44,7 @@ def find_account(user: str | None) -> Account | None:
 
 
 def find_account_or_default(user: str | None, default: str, state_dir: Path) -> Account | None:
-    """The account of `user`, or else of `default` if it exists and yrnode can start processes as it.
+    """Return the account of `user`, or else of `default` if it exists and yrnode can start processes as it.
 
     With a `state_dir` that other users cannot reach, as in a trial, the component runs as yrnode's own user.
     """
@@ -60,7 +60,10 @@ def _is_private(path: Path) -> bool:
 
 
 def build_login_variables(account: Account | None, directory: Path) -> dict[str, str]:
-    """What a login as this user would set. HOME is `directory` if the user has no home directory of its own."""
+    """Return what a login as this user would set.
+
+    HOME is `directory` if the user has no home directory of its own.
+    """
     entry = _find_user(account.name) if account else None
     if entry is None:
         return {}

@@ -18,7 +18,10 @@ _VERSIONED_PYTHON = re.compile(r"python3\.\d+")
 
 @dataclass(frozen=True)
 class CopiedDatasystem:
-    """Its paths have no links, so that a later copy changes no file of a running process."""
+    """The datasystem that `yrnode deploy` has copied to this host.
+
+    Its paths have no links, so that a later copy changes no file of a running process.
+    """
 
     dscli: Path
     packages: Path
@@ -52,7 +55,10 @@ def choose_copy(linked: CopiedDatasystem, interpreter: str) -> CopiedDatasystem:
 
 
 def _find_versioned_name(interpreter: str) -> str:
-    """Such as `python3.11`. If a virtual environment has copied its interpreter, only its `lib` has that name."""
+    """Return the interpreter's name with its version, such as `python3.11`.
+
+    If a virtual environment has copied its interpreter, only its `lib` has that name.
+    """
     program = Path(os.path.realpath(interpreter))
     names = (path.name for path in (program, *program.parent.parent.glob("lib/python*")))
     return next(filter(_VERSIONED_PYTHON.fullmatch, names), "")

@@ -35,14 +35,14 @@ _SHELL_PREFIXES = ("BASH_FUNC_", "PS1", "LESS_TERMCAP_")
 
 
 def filter_environment(caller_env: Mapping[str, str], *, engine: bool = False) -> dict[str, str]:
-    """The variables of yrnode's own environment that a component inherits."""
+    """Return the variables of yrnode's own environment that a component inherits."""
     names = INHERITED_BY_ENGINES.union(caller_env.get(PASSED_NAMES_VARIABLE, "").split()) if engine else INHERITED
     prefixes = ("LC_", *ENGINE_PREFIXES) if engine else ("LC_",)
     return {name: value for name, value in caller_env.items() if name in names or name.startswith(prefixes)}
 
 
 def expand_variables(values: Mapping[str, str], env: Mapping[str, str]) -> dict[str, str]:
-    """`env` updated with `values`, in which `${NAME}` is replaced by the previous value of NAME, or by nothing.
+    """Return `env` updated with `values`, in which `${NAME}` is replaced by its previous value, or by nothing.
 
     If the variable's name ends in PATH, empty parts are removed together with their colon: an empty path means the
     working directory. UsageError if the result would be too long for a process.
@@ -65,7 +65,7 @@ def expand_words(words: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...
 
 
 def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str, str]:
-    """The variables after bash has sourced the scripts in order. UsageError if one fails."""
+    """Return the variables after bash has sourced the scripts in order. UsageError if one fails."""
     _reject_misleading_values(env)
     if not scripts:
         return dict(env)
@@ -97,7 +97,10 @@ def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str,
 
 
 def _reject_misleading_values(env: Mapping[str, str], scripts: Sequence[Path] = ()) -> None:
-    """UsageError for values with control, invisible or look-alike characters. `scripts`: those that have set them."""
+    """Raise UsageError for values with control, invisible or look-alike characters.
+
+    `scripts`: those that have set them.
+    """
     problems = []
     for name, value in env.items():
         found = characters.CONTROL.search(value) or characters.find_misleading_character(value)
@@ -109,7 +112,7 @@ def _reject_misleading_values(env: Mapping[str, str], scripts: Sequence[Path] = 
 
 
 def locate_variable(name: str, scripts: Sequence[Path]) -> str:
-    """The last line of the scripts that mentions the variable, or else all scripts."""
+    """Return the last line of the scripts that mentions the variable, or else all scripts."""
     for script in reversed(scripts):
         lines = read_script(script).split("\n")
         for number in range(len(lines), 0, -1):
@@ -119,7 +122,10 @@ def locate_variable(name: str, scripts: Sequence[Path]) -> str:
 
 
 def read_script(script: Path) -> str:
-    """The text with its original line ends. Empty if it cannot be read, which bash reports, or is not UTF-8."""
+    """Return the text with its original line ends.
+
+    Empty if it cannot be read, which bash reports, or is not UTF-8.
+    """
     with contextlib.suppress(OSError, UnicodeDecodeError):
         if script.is_file():
             return script.read_bytes().decode()
@@ -127,7 +133,7 @@ def read_script(script: Path) -> str:
 
 
 def find_program(argv: tuple[str, ...], caller_env: Mapping[str, str]) -> tuple[str, ...]:
-    """`argv` with the absolute path of its program. Unchanged if this host does not have it."""
+    """Return `argv` with the absolute path of its program, or unchanged if this host does not have it."""
     try:
         return resolve_program(argv, caller_env.get("PATH"))
     except UsageError:

@@ -38,7 +38,7 @@ class Host:
 
     @property
     def owner(self) -> InstanceOwner:
-        """Of this node's processes."""
+        """The owner of this node's processes."""
         return InstanceOwner(
             f"{self.cluster.cluster}/{self.node}", self.directories.state_dir, self.directories.run_dir
         )
@@ -47,9 +47,12 @@ class Host:
         return self.directories.get_working_dir(component)
 
     def get_run_dir(self, component: str) -> Path:
-        """The directory of a component's sockets. It is short, because a socket's path is limited to 107 bytes."""
+        """Return the directory of a component's sockets.
+
+        It is short, because a socket's path is limited to 107 bytes.
+        """
         return self.directories.run_dir / component.replace("/", "-")
 
     def get_log_file(self, component: str) -> Path:
-        """The file that receives a component's stdout and stderr."""
+        """Return the file that receives a component's stdout and stderr."""
         return self.directories.log_dir / f"{component.replace('/', '-')}.log"

@@ -21,7 +21,7 @@ _COMMENT = re.compile(r"(?m)(?<!\S)#.*")
 
 
 def describe_dropped_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str]:
-    """Only their names: a value may be a secret."""
+    """Name the variables of yrnode's environment that no component gets. Their values may be secrets."""
     used = {name for spec in specs for name in spec.env}
     dropped = sorted(name for name in host.caller_env if name.startswith(REPORTED_PREFIXES) and name not in used)
     advice = "add the variables that a rank needs to env or env_from"
@@ -29,7 +29,7 @@ def describe_dropped_variables(host: Host, specs: Collection[ComponentSpec]) -> 
 
 
 def describe_unexported_variables(host: Host) -> list[str]:
-    """One line for each script of `env_from` that assigns variables which nothing exports or reads."""
+    """Return one line for each script of `env_from` that assigns variables which nothing exports or reads."""
     texts = {script: _COMMENT.sub("", read_script(script)) for script in host.cluster.env_scripts}
     code = "\n".join(texts.values())
     unused = set(_ASSIGNMENT.findall(code)) - host.engine_env.keys()

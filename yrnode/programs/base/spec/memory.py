@@ -15,7 +15,8 @@ _RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
 
 
 def read_available_memory(huge: bool, root: Path = Path("/")) -> MemoryStatus | None:
-    """The memory that a new process can use: huge pages, or what the host and all its control groups have left.
+    """Return the memory that a new process can use: huge pages, or what the host and all its control groups have
+    left.
 
     None if the kernel does not report it. `root`: where /proc and /sys are.
     """
@@ -39,7 +40,7 @@ def read_available_memory(huge: bool, root: Path = Path("/")) -> MemoryStatus | 
 
 
 def read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
-    """The control groups of this process that limit memory, each with its limit and its usage in bytes."""
+    """Return the control groups of this process that limit memory, each with its limit and its usage in bytes."""
     for limit in ControlGroup(root).read_limits("memory"):
         statistics = read_numbers(limit.directory / "memory.stat")
         # Version 1 has each number twice. Like its usage, the total includes the groups below.

@@ -15,7 +15,7 @@ NO_PROXY_VARIABLES = ("no_proxy", "NO_PROXY")
 
 
 def bypass_proxies(cluster: Cluster, env: Mapping[str, str]) -> dict[str, str]:
-    """`env` with all nodes of the cluster and this host added to its no_proxy lists."""
+    """Return `env` with all nodes of the cluster and this host added to its no_proxy lists."""
     hosts = [host.strip() for name in NO_PROXY_VARIABLES for host in env.get(name, "").split(",")]
     # A star has an effect only if it is alone in the list.
     return {**env, **dict.fromkeys(NO_PROXY_VARIABLES, "*" if "*" in hosts else _add_nodes(cluster, *hosts))}
@@ -28,12 +28,12 @@ def _add_nodes(cluster: Cluster, *hosts: str) -> str:
 
 
 def find_proxy_variables(env: Iterable[str]) -> list[str]:
-    """The names of the proxy variables in `env`."""
+    """Return the names of the proxy variables in `env`."""
     return sorted(name for name in env if name.lower() in PROXY_VARIABLES)
 
 
 def describe_proxy_variables(host: Host, specs: Iterable[ComponentSpec]) -> list[str]:
-    """Which components get a proxy, and which do not. Without the values, which may contain a password."""
+    """Return which components get a proxy, and which do not. Without the values, which may contain a password."""
     specs = list(specs)
     kept = {spec.name: find_proxy_variables(spec.env) for spec in specs}
     lines = []

@@ -12,7 +12,8 @@ WRAPPERS = ("env", "nice", "numactl", "taskset")
 
 
 def find_python_command(program: tuple[str, ...], env: Mapping[str, str]) -> tuple[str, ...]:
-    """The command that starts the program's Python: its wrappers, the interpreter, and the interpreter's options.
+    """Return the command that starts the program's Python: its wrappers, the interpreter, and the interpreter's
+    options.
 
     Empty if the program is missing, is not a Python one, or has an unknown wrapper.
     """
@@ -32,13 +33,13 @@ def find_python_command(program: tuple[str, ...], env: Mapping[str, str]) -> tup
 
 
 def find_interpreter(program: tuple[str, ...], env: Mapping[str, str]) -> str:
-    """The path of the program's Python, or an empty string if it is not known."""
+    """Return the path of the program's Python, or an empty string if it is not known."""
     python = next(filter(is_python, find_python_command(program, env)), "")
     return python and locate_word(python, program, env)
 
 
 def locate_word(word: str, program: tuple[str, ...], env: Mapping[str, str]) -> str:
-    """The path of a program in the command line, by the PATH that it is started with."""
+    """Return the path of a program in the command line, by the PATH that it is started with."""
     assigned = (other.removeprefix("PATH=") for other in program if other.startswith("PATH="))
     return shutil.which(word, path=next(assigned, env.get("PATH", os.defpath))) or word
 
@@ -48,7 +49,7 @@ def is_python(word: str) -> bool:
 
 
 def find_script_python(argv: tuple[str, ...]) -> str:
-    """The interpreter in the first line of a script, or the first word of `python -m …`."""
+    """Return the interpreter in the first line of a script, or the first word of `python -m …`."""
     if len(argv) > 1:
         return argv[0]
     try:

@@ -41,7 +41,10 @@ _FILLER = "Nothing in this sentence has to be kept in mind. "
 
 @dataclass(frozen=True)
 class AnswerProbe:
-    """`expected`: how the text continues, or a word that the answer to a chat contains."""
+    """A prompt whose correct response is known.
+
+    `expected`: how the text continues, or a word that the answer to a chat contains.
+    """
 
     prompt: str
     expected: str
@@ -50,7 +53,10 @@ class AnswerProbe:
     is_long: bool = False
 
     def accepts(self, text: str) -> bool:
-        """No token is shorter than a character. A model with NaN in its weights may answer with an empty text."""
+        """Whether the response is correct.
+
+        No token is shorter than a character. A model with NaN in its weights may answer with an empty text.
+        """
         if self.is_chat:
             return self.expected.lower() in text.lower()
         return text.startswith(self.expected) or (len(text) >= self.max_tokens and self.expected.startswith(text))
@@ -74,7 +80,10 @@ def _count(random: Random) -> AnswerProbe:
 
 
 def _name_country(random: Random) -> AnswerProbe:
-    """Copying also works with a wrong tokenizer, because the same table encodes and decodes. Knowledge does not."""
+    """Create a probe that asks for a country by its capital.
+
+    Copying also works with a wrong tokenizer, because the same table encodes and decodes. Knowledge does not.
+    """
     *known, wanted = random.sample(sorted(_CAPITALS), 3)
     examples = "".join(f"{_CAPITALS[country]} is the capital of {country}.\n" for country in known)
     return AnswerProbe(f"{examples}{_CAPITALS[wanted]} is the capital of", f" {wanted}", 2)
@@ -95,7 +104,10 @@ PROBES: Mapping[str, Callable[[Random], AnswerProbe]] = {
 
 
 def create_recall_probe(random: Random, words: int) -> AnswerProbe:
-    """The answer is only in the first block of the prompt, so it depends on the cache if the prompt is sent again."""
+    """Create a probe of the cache.
+
+    The answer is only in the first block of the prompt, so it depends on the cache if the prompt is sent again.
+    """
     nouns = random.sample(_NOUNS, 6)
     start = f"Keywords: {nouns[0]} {nouns[1]}"
     rest = f" {' '.join(nouns[2:])}\n"
@@ -111,7 +123,10 @@ def select_sentences(random: Random) -> tuple[str, str, str]:
 
 
 def is_paraphrase_closer(vectors: Sequence[Sequence[float]]) -> bool:
-    """`vectors`: of `select_sentences`. Raises ValueError, TypeError or ZeroDivisionError if they are invalid."""
+    """Whether the first vector is closer to that of its paraphrase than to the third.
+
+    `vectors`: of `select_sentences`. Raises ValueError, TypeError or ZeroDivisionError if they are invalid.
+    """
     own, *others = vectors
     near, far = (sum(a * b for a, b in zip(own, other, strict=True)) / math.hypot(*other) for other in others)
     return near > far

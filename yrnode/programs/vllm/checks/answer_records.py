@@ -27,15 +27,21 @@ class GoodRevision(Extensible):
 
 @dataclass(frozen=True)
 class SavedAnswers(Extensible):
-    """`models`: by model and kind of probe. The model that was calibrated last is the last one."""
+    """The saved calibration of the probes.
+
+    `models`: by model and kind of probe. The model that was calibrated last is the last one.
+    """
 
     models: dict[str, dict[str, Calibration]] = field(default_factory=dict)
     groups: dict[str, GoodRevision] = field(default_factory=dict)
 
 
 class AnswerRecords:
-    """`path`: the file, which is read at once. Without one, nothing is saved. If it is damaged, the calibration
-    begins again."""
+    """Keeps the calibration of the probes.
+
+    `path`: the file, which is read at once. Without one, nothing is saved. If it is damaged, the calibration begins
+    again.
+    """
 
     def __init__(self, path: Path | None = None) -> None:
         self._file = SavedFile(path, SavedAnswers, "the calibration of rank.answers") if path else None

@@ -39,8 +39,11 @@ _REJECTED = (400, 401, 403, 404, 405, 422, 501)
 
 @dataclass(frozen=True)
 class Answer:
-    """`seconds`: the time of the rank itself, without that of a prefill rank. `is_late`: it is the timeout.
-    `status`: of the response, 0 without one. `tokens`: of the prompt, 0 if not known."""
+    """The outcome of one probe.
+
+    `seconds`: the time of the rank itself, without that of a prefill rank. `is_late`: it is the timeout. `status`: of
+    the response, 0 without one. `tokens`: of the prompt, 0 if not known.
+    """
 
     outcome: Outcome
     text: str = ""
@@ -52,7 +55,10 @@ class Answer:
 
 class ProbingCheck(PromptCheck):
     def may_send(self, subject: CheckSubject) -> bool:
-        """Not while the group is incomplete: after the death of one vLLM rank, the next request kills the others."""
+        """Whether a probe may be sent.
+
+        The group must be complete: after the death of one vLLM rank, the next request kills the others.
+        """
         name = self.params["group"]
         is_ready = self.shared.is_group_ready(name) and not self.shared.describe_other_unready_nodes(name)
         return is_ready and self.get_activity(subject).may_be_probed
@@ -60,7 +66,10 @@ class ProbingCheck(PromptCheck):
     async def send_probe(
         self, subject: CheckSubject, probe: AnswerProbe, other: ModelServer | None = None, **fields: Any
     ) -> Answer:
-        """`other`: gets the probe instead of this rank. `fields`: more keys of the request. Raises NoRoom."""
+        """Send one probe, and evaluate its response.
+
+        `other`: gets the probe instead of this rank. `fields`: more keys of the request. Raises NoRoom.
+        """
         activity = self.get_activity(subject)
         server = other.with_default_key(self.server) if other else self.attach_owner(activity)
         # A prefill rank may be unable to generate a second token.
@@ -81,7 +90,7 @@ class ProbingCheck(PromptCheck):
         return answer
 
     async def send_sentences(self, subject: CheckSubject, sentences: Sequence[str]) -> Answer:
-        """The probe of a model for embeddings. `sentences`: of `select_sentences`."""
+        """Send the probe of a model for embeddings. `sentences`: of `select_sentences`."""
         bodies = []
         activity = self.get_activity(subject)
         async with activity.tests.take_turn(Turn.PROBE):
@@ -104,7 +113,10 @@ class ProbingCheck(PromptCheck):
     def _prepare_prompt(
         self, subject: CheckSubject, server: ModelServer, prompt: Prompt, is_chat: bool
     ) -> AbstractAsyncContextManager[Prompt]:
-        """Each probe has a prefill rank by chance, so that one damaged rank of several does not break a kind."""
+        """Pass the prompt through prefill if the server is a decode rank.
+
+        Each probe has a prefill rank by chance, so that one damaged rank of several does not break a kind.
+        """
         if not server.is_decode:
             return nullcontext(prompt)
         if not (servers := self.list_prefill_servers(subject)):

@@ -38,7 +38,7 @@ FIRST_ROUND_ATTEMPTS = 3
 
 
 class AnswersCheck(ProbingCheck):
-    """measurements: `broken`, `collapsed`."""
+    """Checks that a rank responds correctly to probes. Measurements: `broken`, `collapsed`."""
 
     params: AnswersParams
 
@@ -86,7 +86,10 @@ class AnswersCheck(ProbingCheck):
         return {kind: self._records.get_calibration(self._model, kind) for kind in self._kinds}
 
     def _get_weights(self) -> dict[str, int]:
-        """Until a new revision is the good one, it must also pass the kinds of the previous model."""
+        """Return the weight of each kind of probe.
+
+        Until a new revision is the good one, it must also pass the kinds of the previous model.
+        """
         group = self.params["group"]
         get = self._records.get_calibration
         good = self._records.get_good(group).model if self.shared.is_on_trial(group) else self._model
@@ -96,7 +99,7 @@ class AnswersCheck(ProbingCheck):
         return [kind for kind, weight in self._get_weights().items() if weight >= calibration.REQUIRED_RIGHT]
 
     def _list_open(self) -> list[str]:
-        """The kinds that need further rounds. A costly or untested one is calibrated at its own pace."""
+        """Return the kinds that need further rounds. A costly or untested one is calibrated at its own pace."""
         kinds = (kind for kind, own in self._get_calibrations().items() if own.is_open)
         return [kind for kind in kinds if kind not in self._recalls or self._recalls[kind].is_cheap]
 
@@ -119,7 +122,10 @@ class AnswersCheck(ProbingCheck):
         return [in_use[self._turn % len(in_use)]]
 
     def _has_room(self, subject: CheckSubject) -> bool:
-        """A round of probes takes several blocks and seats, which clients may need."""
+        """Whether the engine has room for a round of probes.
+
+        A round of probes takes several blocks and seats, which clients may need.
+        """
         activity = self.get_activity(subject)
         return not (activity.client_requests and activity.reading and describe_lack_of_room(activity.reading))
 
@@ -147,7 +153,10 @@ class AnswersCheck(ProbingCheck):
             self._continue_calibration(outcomes)
 
     def _may_send_kind(self, subject: CheckSubject, kind: str) -> bool:
-        """A rollout waits for the first round, which therefore has no longer prompts."""
+        """Whether this kind of probe may be sent now.
+
+        A rollout waits for the first round, which therefore has no longer prompts.
+        """
         if (recall := self._recalls.get(kind)) is None:
             return True
         is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), self.params["idle_s"])
@@ -176,7 +185,10 @@ class AnswersCheck(ProbingCheck):
             self._records.next_round_at[self._model] = self.get_time() + pause_s
 
     async def _send_probes(self, subject: CheckSubject, kinds: Sequence[str]) -> list[Outcome]:
-        """The long prompts follow the short ones, one at a time, so that they never pile up in the queue."""
+        """Send a round of probes.
+
+        The long prompts follow the short ones, one at a time, so that they never pile up in the queue.
+        """
         short = iter(await asyncio.gather(*(self.send_kind(subject, k) for k in kinds if k not in self._recalls)))
         answers = [await self.send_kind(subject, kind) if kind in self._recalls else next(short) for kind in kinds]
         self._wrong_texts |= {k: a.text for k, a in zip(kinds, answers, strict=True) if a.outcome is Outcome.WRONG}

@@ -40,7 +40,7 @@ STORE_DELAY_S = 1.0
 
 @dataclass(frozen=True)
 class _StoredPrompt:
-    """`extra_s`: how much longer than usual a rank may take for it."""
+    """A prompt that a rank has stored in the cache. `extra_s`: how much longer than usual a rank may take for it."""
 
     prompt: Prompt
     words: int
@@ -57,8 +57,10 @@ class _GroupPrompts:
 
 
 class CacheRetrievalCheck(PeriodicCompletionCheck):
-    """measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered.
-    A prompt that the cache no longer holds is not a failure.
+    """Checks that a rank can load a stored prompt from the cache.
+
+    Measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered. A
+    prompt that the cache no longer holds is not a failure.
     """
 
     _received: Collection[_StoredPrompt] = ()
@@ -85,13 +87,16 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return not_tested("this server generates no text")
 
     def _postpone(self, activity: EngineActivity, reason: str) -> CheckResult:
-        """Lost prompts still count while requests are stuck, because these may have filled the KV cache."""
+        """Skip the test for this reason.
+
+        Lost prompts still count while requests are stuck, because these may have filled the KV cache.
+        """
         if _is_lost(self._last) and activity.are_requests_stuck(self.get_time()):
             return self.save_result(self._last)
         return self.save_result(unknown(NOT_TESTED + reason, passes_gate=True))
 
     async def probe_starting(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
-        """No longer prompt holds up a start."""
+        """Store and retrieve a short prompt, because no longer one may hold up a start."""
         words = min(self._length.words, FIRST_WORDS)
         result = await self._store_prompt(subject, activity, words, FIRST_PROMPT_TIMEOUT_S)
         if result.status is not CheckStatus.OK:
@@ -128,7 +133,9 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return waiting
 
     def _find_new_prompt(self, words: int = 0) -> _StoredPrompt | None:
-        """The newest prompt that this instance has not received: of another rank, or of its own previous instance."""
+        """Return the newest prompt that this instance has not received: of another rank, or of its own previous
+        instance.
+        """
         new = (stored for stored in reversed(self._group.newest.values()) if stored not in self._received)
         return next((stored for stored in new if words in (0, stored.words)), None)
 
@@ -167,7 +174,10 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return self.save_result(self._verdict)
 
     async def _send_longer_prompt(self, activity: EngineActivity, prompt: Prompt, words: int) -> CheckResult:
-        """It has nothing to load, so it is no test of the link, and no fault of the rank if it takes long."""
+        """Try a prompt of a new length.
+
+        It has nothing to load, so it is no test of the link, and no fault of the rank if it takes long.
+        """
         result = unknown("no response")
         is_late = False
         try:
@@ -222,7 +232,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         self._received = [stored, *(p for p in self._group.newest.values() if p in self._received)]
 
     async def _send(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult:
-        """The result has `lost` if the prompt timed out, but a short one was answered."""
+        """Send a prompt. The result has `lost` if the prompt timed out, but a short one was answered."""
         request = asyncio.create_task(self.send_test(activity, prompt))
         try:
             await asyncio.wait({request}, timeout=timeout_s)

@@ -50,8 +50,10 @@ MAX_RETRY_DELAY_S = 30.0
 
 
 class CanaryCheck(PeriodicCompletionCheck):
-    """measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
-    and `clients_succeed`: once the errors in a row have reached the threshold of the check.
+    """Sends a short completion to the rank.
+
+    Measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s` and
+    `clients_succeed`: once the errors in a row have reached the threshold of the check.
     """
 
     _unanswered_since = 0.0
@@ -167,7 +169,7 @@ class CanaryCheck(PeriodicCompletionCheck):
         return replace(result, detail=f"{result.detail}; {stacks}") if stacks else result
 
     async def _await_answer(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult | None:
-        """None if there is no answer in time."""
+        """Send the canary, and return its result, or None if there is no response in time."""
         request = asyncio.create_task(run_with_timeout(self.send_test(activity, prompt), timeout_s + LATE_ANSWER_S))
         request.add_done_callback(lambda task: task.cancelled() or task.exception())
         self._late = deque((*(task for task in self._late if not task.done()), request))
@@ -187,7 +189,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             request.cancel()
 
     async def _describe_stacks(self, subject: CheckSubject) -> str:
-        """Where the engine is, by its stack dumps. A mount that does not answer blocks one thread at most."""
+        """Return where the engine is, by its stack dumps. A mount that does not answer blocks one thread at most."""
         directory = self.params.get("stack_dir")
         if not directory or (self._reading_dumps is not None and not self._reading_dumps.done()):
             return ""

@@ -58,7 +58,7 @@ def _configure_cache(check: CheckSpec, _: CheckSettings) -> CheckSpec:
 
 
 def _configure_answers(check: CheckSpec, settings: CheckSettings) -> CheckSpec:
-    """It only reports, unless the cluster file sets `mode: act`."""
+    """Apply the settings to the check, which only reports unless the cluster file sets `mode: act`."""
     acts = "mode" in settings.model_fields_set and settings.mode == "act"
     return schedule_prompts(replace(check, triggers_restart=acts), STEP_TIMEOUT_FACTOR * check.timeout_s)
 

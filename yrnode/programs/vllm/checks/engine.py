@@ -33,9 +33,11 @@ API_SERVER_TITLE = "VLLM::API"
 
 
 class EngineCheck(ProcessStateCheck, RankCheck):
-    """measurements: `no_cpu`, 1 if the engine processes and their children have used no CPU time for ten periods.
-    This is not a failure, because an idle engine uses none. It is omitted if a rank on another node may be the one
-    that computes, or with `server_busy`. `raised`, 1 if the detail is the exception of a worker of a stalled engine.
+    """Checks the engine processes of a rank.
+
+    Measurements: `no_cpu`, 1 if the engine processes and their children have used no CPU time for ten periods. This
+    is not a failure, because an idle engine uses none. It is omitted if a rank on another node may be the one that
+    computes, or with `server_busy`. `raised`, 1 if the detail is the exception of a worker of a stalled engine.
     """
 
     params: ProcessesParams
@@ -86,7 +88,10 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         return unknown(detail, **result.measurements | Measurements(raised=1))
 
     def _is_server_busy(self, servers: list[ProcessInfo], subject: CheckSubject) -> bool:
-        """One that answers nothing is busy if it uses any CPU time, because the host may have little of it."""
+        """Whether the API server is busy.
+
+        One that answers nothing is busy if it uses any CPU time, because the host may have little of it.
+        """
         self._server_ticks.append(sum(process.cpu_ticks for process in servers))
         used_s = (self._server_ticks[-1] - self._server_ticks[0]) / process_table.TICKS_PER_S
         engines = self.list_engines(subject)
@@ -114,12 +119,15 @@ class EngineCheck(ProcessStateCheck, RankCheck):
 
 
 def _add_time_of_children(engine: ProcessInfo, helpers: list[ProcessInfo]) -> ProcessInfo:
-    """Compilers are programs of their own. A stopped process does not wait for them, so they do not excuse it."""
+    """Return the engine with the CPU time of its descendants.
+
+    Compilers are programs of their own. A stopped process does not wait for them, so they do not excuse it.
+    """
     if engine.state == "T":
         return engine
     return replace(engine, cpu_ticks=sum(process.total_ticks for process in add_descendants([engine], helpers)))
 
 
 def _describe_processes(processes: list[str]) -> str:
-    """A rank may have a process for each of sixteen devices."""
+    """Describe the processes in one short line. A rank may have a process for each of sixteen devices."""
     return ", ".join(processes[:2]) + (f" and {len(processes) - 2} more" if len(processes) > 2 else "")

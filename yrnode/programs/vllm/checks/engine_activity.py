@@ -37,7 +37,7 @@ class OvertakenRequests:
     _answered_wait_s: float = 0.0
 
     def add_reading(self, waiting: int, answered_wait_s: float, now: float, tests: int = 0) -> None:
-        """`answered_wait_s`: the engine's sum of all times to the first token.
+        """Update the wait from a new reading. `answered_wait_s`: the engine's sum of all times to the first token.
 
         The engine may not count yrnode's `tests` in flight as waiting, so they neither begin nor end a wait.
         """
@@ -128,7 +128,7 @@ class EngineActivity:
         return self.get_stalled_s(now) < min(longest_s, self.stall_limit_s) and not self.process_stopped
 
     def get_step_limit_s(self, now: float) -> float:
-        """How long its present step may take, or 0 if that time is over."""
+        """Return how long its present step may take, or 0 if that time is over."""
         limit_s = STEP_FACTOR * self._step_s
         return limit_s if now - self.worked_at < limit_s else 0.0
 
@@ -142,7 +142,7 @@ class EngineActivity:
         return stalled_s < self.stall_threshold_s <= stuck_s or stuck_s - stalled_s >= self.stall_threshold_s
 
     def record_answer(self, now: float) -> None:
-        """A test request has got a valid answer."""
+        """Record that a test request has got a valid response."""
         if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
         self.worked_at = self.stepped_at = now
@@ -154,13 +154,17 @@ class EngineActivity:
         self.worked_for_clients_at = now
 
     def record_background_load(self, now: float) -> None:
-        """Later requests overtake the one that is loaded, which is not stuck."""
+        """Record that the blocks of a request are loading in the background.
+
+        Later requests overtake the one that is loaded, which is not stuck.
+        """
         self.record_client_work(now)
         self.loaded_at = now
         self.overtaken.forget_wait()
 
     def record_wait(self, now: float) -> None:
-        """Its step waits for the long copy of another engine, which explains only a stall that has just begun.
+        """Record that its step waits for the long copy of another engine, which explains only a stall that has just
+        begun.
 
         Otherwise the copies of a busy group would hide a hung API server or stuck requests again and again.
         """
@@ -176,8 +180,11 @@ class EngineActivity:
         return now - self.loaded_at < self.stall_threshold_s
 
     def record_demand(self, in_flight: int, unfinished: int, now: float, *, is_known: bool = True) -> None:
-        """`in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow
-        client has read the answer. `is_known`: otherwise both are 0, because the server reports neither."""
+        """Record how many requests are open.
+
+        `in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow client
+        has read the answer. `is_known`: otherwise both are 0, because the server reports neither.
+        """
         ledger = self.tests.ledger
         tests = ledger.in_flight
         has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
@@ -201,7 +208,7 @@ class EngineActivity:
         return min(since, now) if begins else since
 
     def record_reading(self, reading: EngineReading, now: float) -> None:
-        """`RequestLedger.begin_reading` must precede the request for it."""
+        """Record a new reading of the engine. `RequestLedger.begin_reading` must precede the request for it."""
         before = self.reading if self.reading and self.reading.has_metrics == reading.has_metrics else reading
         previous_at = min(self._read_at, now)
         if self.lacks_metrics and reading.has_metrics and before is reading:
@@ -227,7 +234,10 @@ class EngineActivity:
         self._record_outcomes(shares.clients, now, has_lost_answers=rise.successes < rise.requests)
 
     def _record_output(self, shares: Shares, *, were_stuck: bool) -> None:
-        """Output counts for clients until the answer of a test explains it, but only proof ends their stall."""
+        """Record when the engine has last worked for clients.
+
+        Output counts for clients until the answer of a test explains it, but only proof ends their stall.
+        """
         if shares.clients.has_output:
             self.worked_for_clients_at = max(self.worked_for_clients_at, self._unexplained_at)
         self._presumed_work_at = self._unexplained_at if shares.held.has_output and not were_stuck else -math.inf
@@ -260,13 +270,13 @@ class EngineActivity:
         return at - self.client_success_at < SUCCESS_FACTOR * self.stall_threshold_s
 
     def get_stalled_s(self, now: float) -> float:
-        """For how long the engine has had demand, and has done no work."""
+        """Return for how long the engine has had demand, and has done no work."""
         return max(0.0, now - max(self.worked_at, self._demand_since))
 
     def get_requests_stalled_s(self, now: float) -> float:
-        """For how long it has had requests of clients, and has worked at most for tests."""
+        """Return for how long it has had requests of clients, and has worked at most for tests."""
         return max(0.0, now - max(self.worked_for_clients_at, self._presumed_work_at, self._clients_since))
 
     def get_backlog_s(self, now: float) -> float:
-        """For how long several requests of clients have been unfinished at all times."""
+        """Return for how long several requests of clients have been unfinished at all times."""
         return max(0.0, now - self._backlog_since)

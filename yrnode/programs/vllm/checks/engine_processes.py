@@ -49,7 +49,10 @@ class EngineProcessesCheck(RankCheck):
         return add_rest(await self._compare_processes(subject), self._measure_rest_s(subject, tree))
 
     def _measure_rest_s(self, subject: CheckSubject, tree: list[ProcessInfo]) -> float:
-        """The API server is left out, because it works for yrnode's checks."""
+        """Return for how long the engine processes have done no work.
+
+        The API server is left out, because it works for yrnode's checks.
+        """
         is_visible = self._expected and not self.params.get("uses_ray")
         children = [process for process in tree if process.pid != subject.pid and is_visible]
         return self._start_work.measure_rest_s(children, self.list_engines(subject), self.get_time())
@@ -67,7 +70,7 @@ class EngineProcessesCheck(RankCheck):
         return unknown(f"stopped: {_describe(stopped)}") if stopped else ok(f"running: {_describe(current)}")
 
     async def _read_exception(self, subject: CheckSubject) -> str:
-        """Empty if the log's mount does not answer in time."""
+        """Return the fatal exception in the log. It is empty if the log's mount does not respond in time."""
         if self._reading_log is None:
             path = Path(self.params["log_file"])
             reading = asyncio.to_thread(lambda: find_fatal_exception(read_failure_output(path, subject.instance)))
@@ -87,7 +90,10 @@ class EngineProcessesCheck(RankCheck):
 
 
 def _is_engine_process(process: ProcessInfo, parent: ProcessInfo | None) -> bool:
-    """A short-lived child has the title of its parent. Those of a worker are never needed."""
+    """Whether the process is part of the engine.
+
+    A short-lived child has the title of its parent. Those of a worker are never needed.
+    """
     if parent is None or process.has_exited or not process.comm.startswith(TITLE):
         return False
     return not parent.comm.startswith((WORKER_TITLE, process.comm[:ROLE_LENGTH]))

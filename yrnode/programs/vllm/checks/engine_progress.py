@@ -64,7 +64,10 @@ REJECTIONS_COUNTED_SINCE = "0.26.0"
 
 
 class EngineProgressCheck(RankCheck):
-    """Several engines are evaluated separately. The policy decides by its measurements."""
+    """Measures whether a rank's engines make progress.
+
+    Several engines are evaluated separately. The policy decides by its measurements.
+    """
 
     params: ProgressParams
     _reading: asyncio.Task[None] | None = None
@@ -137,7 +140,10 @@ class EngineProgressCheck(RankCheck):
     async def _await_late_reading(
         self, reading: asyncio.Task[None], activities: list[EngineActivity], timeout_s: float
     ) -> None:
-        """A server that answers another request meanwhile only lacks its metrics. Raises one of READ_ERRORS."""
+        """Wait for metrics that are late.
+
+        A server that answers another request meanwhile only lacks its metrics. Raises one of READ_ERRORS.
+        """
         request = run_with_timeout(self._read_load(), timeout_s)
         load, _ = await asyncio.gather(request, asyncio.wait([reading], timeout=timeout_s), return_exceptions=True)
         if reading.done():
@@ -314,7 +320,10 @@ class EngineProgressCheck(RankCheck):
 
 
 def _may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
-    """A full KV cache and a stuck transfer belong to one rank, so the work of others does not explain them."""
+    """Whether the requests may be waiting for another rank that is full.
+
+    A full KV cache and a stuck transfer belong to one rank, so the work of others does not explain them.
+    """
     reading = activity.reading
     if reading is None or activity.lacks_metrics or activity.get_stalled_s(now) < activity.stall_threshold_s / 2:
         return False
@@ -322,8 +331,11 @@ def _may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
 
 
 class FullRanks:
-    """With balance scheduling, no rank admits a request while any rank of the group is full. The requests of a rank
-    are then queued, although its own metrics stand still."""
+    """Finds the full ranks of a group.
+
+    With balance scheduling, no rank admits a request while any rank of the group is full. The requests of a rank are
+    then queued, although its own metrics stand still.
+    """
 
     def __init__(self, context: CheckContext, params: ProgressParams) -> None:
         self._context = context

@@ -19,7 +19,7 @@ LATE_WORK_S = 10.0
 
 
 class FailedStepSearch:
-    """Never waits for the log, whose mount may not answer."""
+    """Searches the log for a failed step. It never waits for the log, whose mount may not respond."""
 
     def __init__(self) -> None:
         self._reading: Future[str] | None = None

@@ -40,7 +40,7 @@ _DIED = "the previous servers have died in this test; a restart of its group rep
 
 
 class HandoffCheck(PromptCheck):
-    """measurements: `awaits_peer` and `hook_fails`."""
+    """Tests the handoff between prefill and decode. Measurements: `awaits_peer` and `hook_fails`."""
 
     params: HandoffParams
     _result = unknown(f"{NOT_TESTED}no rank of the other role is ready", passes_gate=True, awaits_peer=1)
@@ -84,7 +84,7 @@ class HandoffCheck(PromptCheck):
         return self.get_time() + MAX_RETRY_DELAY_S
 
     def _list_pairs(self, subject: CheckSubject) -> list[StagePair]:
-        """They are shuffled, because all ranks of a group start together."""
+        """List this rank's pairs with its peers in random order, because all ranks of a group start together."""
         own = self.attach_owner(self.get_activity(subject))
         peers = self.shared.list_handoff_peers(self.params["group"])
         return [self._pair(own, peer.with_default_key(own)) for peer in random.sample(peers, len(peers))]

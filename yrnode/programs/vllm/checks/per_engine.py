@@ -47,7 +47,7 @@ def create_for_each_engine(check_class: type[Check], spec: CheckSpec, context: C
 def select_worst_result(
     ranks: Sequence[int], results: Sequence[CheckResult], weights: Sequence[tuple[float, ...]]
 ) -> CheckResult:
-    """The result with the worst status and, among equals, the largest weight. It names its engine."""
+    """Return the result with the worst status and, among equals, the largest weight. It names its engine."""
     if not ranks:
         return results[0]
 

@@ -18,7 +18,7 @@ START_POLL_S = 0.2
 
 
 class PeriodicCompletionCheck(PromptCheck):
-    """Must pass before the rank is ready, unless it is busy or asleep."""
+    """A check that sends completions. It must pass before the rank is ready, unless that is busy or asleep."""
 
     _has_passed = False
     _was_answered = False

@@ -14,8 +14,11 @@ TIMEOUT_MARGIN_S = 5.0
 
 
 def schedule_prompts(check: CheckSpec, longest_s: float) -> CheckSpec:
-    """The configured period applies to an idle rank (`idle_s`), and the timeout to one prompt (`answer_s`). The check
-    runs more often, to see whether another prompt is due, and a probe takes up to `longest_s`."""
+    """Set the schedule of a check that sends prompts.
+
+    The configured period applies to an idle rank (`idle_s`), and the timeout to one prompt (`answer_s`). The check
+    runs more often, to see whether another prompt is due, and a probe takes up to `longest_s`.
+    """
     # Without idle prompts, one is still sent when an engine seems to have stopped.
     idle_s = check.period_s if check.get_params(TimingParams).get("idle", True) else math.inf
     return replace(

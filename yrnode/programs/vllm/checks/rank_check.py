@@ -66,7 +66,7 @@ class RankContext:
     """On any node."""
 
     def get_activity(self, component: str, instance: str) -> EngineActivity:
-        """The activity of this instance. A new instance keeps only the longest stall of the previous one."""
+        """Return the activity of this instance. A new instance keeps only the longest stall of the previous one."""
         group = component.rpartition("/")[0]
         engines = self.activities[group]
         activity = engines.get(component)
@@ -93,7 +93,7 @@ class RankCheck(Check):
         return self.get_engine_activity(subject, self.params.get("rank"))
 
     def get_engine_activity(self, subject: CheckSubject, engine: int | None) -> EngineActivity:
-        """`engine`: its data-parallel rank, or None for the whole server."""
+        """Return the activity of one engine. `engine`: its data-parallel rank, or None for the whole server."""
         return self.shared.get_activity(_name_engine(subject, engine), subject.instance)
 
     def list_engines(self, subject: CheckSubject) -> list[EngineActivity]:
@@ -140,7 +140,7 @@ class PromptCheck(RankCheck):
         activity.tests.admit_long_prompt(text, reading, clients=activity.client_requests, are_stuck=are_stuck)
 
     def list_prefill_servers(self, subject: CheckSubject) -> list[ModelServer]:
-        """Those through which this decode rank can be tested now.
+        """List the prefill servers through which this decode rank can be tested now.
 
         Its tests use the handoff only after the proof, so that a faulty hook is neither taken for a fault of the
         rank, nor ends it again and again.
@@ -154,7 +154,7 @@ class PromptCheck(RankCheck):
         return self.get_activity(subject).may_be_probed and not is_incomplete
 
     async def is_alive(self, server: ModelServer | None = None) -> bool:
-        """`server`: by default, that of this rank."""
+        """Whether the server, by default that of this rank, responds at /health."""
         with contextlib.suppress(*READ_ERRORS):
             request = send_request(self.context.http, "GET", f"{(server or self.server).url}/health")
             status, _ = await run_with_timeout(request, READ_TIMEOUT_S)

@@ -44,11 +44,14 @@ class Recall:
 
     @property
     def is_cheap(self) -> bool:
-        """It has hits with the first length, so it can be sent as often as any other kind."""
+        """Whether it has hits with the first length, so that it can be sent as often as any other kind."""
         return self.is_tested and self.length.worked <= FIRST_WORDS
 
     def is_due(self, tests: OwnRequests, now: float, period_s: float) -> bool:
-        """A new length is tried at once. After that, a longer prompt is sent as much less often as it costs more."""
+        """Whether the next prompt is due.
+
+        A new length is tried at once. After that, a longer prompt is sent as much less often as it costs more.
+        """
         length = self.length
         length.resume(now)
         if not length.is_long:
@@ -57,8 +60,11 @@ class Recall:
         return is_due and tests.is_free(Turn.LENGTHENED)
 
     async def send(self, random: Random, first: Sender, second: Sender, is_calibrated: bool) -> Answer:
-        """The answer is wrong only if the same prompt was answered rightly before. If the hits may be those of
-        clients, a wrong answer counts, and a right one if the kind `is_calibrated`."""
+        """Send the probe.
+
+        The answer is wrong only if the same prompt was answered rightly before. If the hits may be those of clients,
+        a wrong answer counts, and a right one if the kind `is_calibrated`.
+        """
         check, subject = second
         tests = check.get_activity(subject).tests
         self.lack_of_room = ""

@@ -88,7 +88,7 @@ class ResumeCheck(PromptCheck):
         return result
 
     async def _test_all_apis(self, subject: CheckSubject, directory: Path) -> CheckResult:
-        """The tests run together, because the start waits for them."""
+        """Test the resumption of each API. The tests run together, because the start waits for them."""
         apis = () if self._needs_handshake else _AGENT_APIS
         tests = {api: asyncio.create_task(self._fails_on_api(subject, api)) for api in apis}
         try:
@@ -121,7 +121,10 @@ class ResumeCheck(PromptCheck):
         return found is not None and marks.END not in found
 
     async def _cut_and_resume(self, subject: CheckSubject) -> CheckResult:
-        """The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently."""
+        """Cut a stream, and resume it.
+
+        The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently.
+        """
         text = completion.create_short_prompt().text
         status, body = await self._request_stream(subject, text, b"")
         if 400 <= status < 500 or status == 501:
@@ -138,7 +141,10 @@ class ResumeCheck(PromptCheck):
         return ok("an interrupted test stream was resumed")
 
     def _describe_answer(self, status: int, body: Any) -> str:
-        """It is redacted here, because it may be saved as the reason for serving without resumption."""
+        """Describe a response.
+
+        It is redacted here, because it may be saved as the reason for serving without resumption.
+        """
         return "HTTP 200" if status == 200 else self.context.redact(completion.describe_response(status, body))
 
     async def _request_stream(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, Any]:

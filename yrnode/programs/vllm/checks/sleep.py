@@ -19,7 +19,7 @@ MAX_WAKE_UP_S = 180.0
 
 
 class SleepCheck(RankCheck):
-    """measurements: `asleep`. It never fails."""
+    """Reads whether the rank is asleep. Measurements: `asleep`. It never fails."""
 
     params: SleepParams
     _state = ""

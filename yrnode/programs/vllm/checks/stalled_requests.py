@@ -36,7 +36,10 @@ StallLimits = Mapping[Obstacle, float]
 
 
 def compute_request_limits(stall_limit_s: float, connector_timeout_s: float, loading_s: float = 0.0) -> StallLimits:
-    """`loading_s`: the time in which loads have advanced, which does not count against a request."""
+    """Return how long a request may stall at each obstacle.
+
+    `loading_s`: the time in which loads have advanced, which does not count against a request.
+    """
     limits = {obstacle: stall_limit_s * (WORK_FACTOR if obstacle.may_be_work else 1) for obstacle in Obstacle}
     limits[Obstacle.LOAD] += loading_s
     return limits | {Obstacle.TRANSFER: max(stall_limit_s, connector_timeout_s)}

@@ -23,8 +23,11 @@ class StartWork:
         self._meter = WorkMeter()
 
     def measure_rest_s(self, processes: Iterable[ProcessInfo], engines: list[EngineActivity], now: float) -> float:
-        """`processes`: all that the rank has started, since compilers are processes of their own. None at all means
-        that its work cannot be seen."""
+        """Return for how long a starting rank has done no work.
+
+        `processes`: all that the rank has started, since compilers are processes of their own. None at all means that
+        its work cannot be seen.
+        """
         is_active = self._meter.detect_work(processes, now)
         if is_active and does_queue_stand_still(engines, now):
             self._worked_at = now

@@ -19,7 +19,7 @@ _NAMES = (_FIRST_TOKENS, _GAPS, _GAPS_S, _PROMPT_TOKENS)
 
 
 def parse_latencies(page: bytes, ranks: Sequence[int]) -> list[Flow]:
-    """The times of tokens, and the prompts, of each engine as in `split_by_engine`. Raises ValueError."""
+    """Return the times of tokens, and the prompts, of each engine as in `split_by_engine`. Raises ValueError."""
     lines = [line for line in page.split(b"\n") if line.startswith(_NAMES)]
     return [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
 
@@ -38,7 +38,7 @@ def _parse_engine(lines: list[bytes]) -> Flow:
 
 
 class TrafficMeter:
-    """For one instance, because the counters of the next one begin at 0."""
+    """Measures the traffic of one instance, because the counters of the next one begin at 0."""
 
     def __init__(self) -> None:
         self._previous: tuple[float, Flow] | None = None

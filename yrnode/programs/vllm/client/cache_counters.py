@@ -29,7 +29,7 @@ CounterStart = tuple[bytes, ...]
 
 
 async def read_cache_counts(http: aiohttp.ClientSession, url: str, ranks: Sequence[int] = ()) -> CacheCounts | None:
-    """The counts of one engine, or of all engines of the server. None if they are not available."""
+    """Return the counts of one engine, or of all engines of the server. None if they are not available."""
     try:
         (counters,) = parse_cache_counters(await read_metrics(http, url), ranks)
     except READ_ERRORS:
@@ -40,7 +40,10 @@ async def read_cache_counts(http: aiohttp.ClientSession, url: str, ranks: Sequen
 async def read_rise(
     read: Callable[[], Awaitable[CacheCounts | None]], before: CacheCounts | None, tokens: int
 ) -> CacheCounts | None:
-    """How the counters have risen, once they include a prompt of so many tokens. None if they are not available."""
+    """Return how the counters have risen, once they include a prompt of so many tokens.
+
+    None if they are not available.
+    """
     rise = None
     for delay_s in COUNT_DELAYS_S if before else ():
         await asyncio.sleep(delay_s)
@@ -56,19 +59,25 @@ def find_local_hit(rise: CacheCounts | None, tokens: int) -> Hit:
 
 
 def find_external_hit(rise: CacheCounts | None, tokens: int) -> Hit:
-    """The prompt must not be in the local cache."""
+    """Classify the prompt's hit in the external cache. The prompt must not be in the local cache."""
     return _find_hit(rise.external_queries, rise.external_hits, tokens) if rise else Hit.NOT_COUNTED
 
 
 def _find_hit(queries: float, hits: float, tokens: int) -> Hit:
-    """Clients raise the same counters. But with fewer misses than the prompt has tokens, it has had a hit."""
+    """Classify the rise of the cache's counters.
+
+    Clients raise the same counters. But with fewer misses than the prompt has tokens, it has had a hit.
+    """
     if hits:
         return Hit.PROVEN if queries - hits < tokens else Hit.POSSIBLE
     return Hit.NONE if queries else Hit.NOT_COUNTED
 
 
 def parse_cache_counters(page: bytes, ranks: Sequence[int] = ()) -> list[tuple[CounterStart, CacheCounts] | None]:
-    """The counters of each engine as in `split_by_engine`, None if it has none. ValueError if a number is invalid."""
+    """Return the counters of each engine as in `split_by_engine`, None if it has none.
+
+    ValueError if a number is invalid.
+    """
     lines = [line for line in page.split(b"\n") if line.startswith(_PREFIXES)]
     process = [line for line in lines if line.startswith(_PROCESS_START)]
     return [_parse_engine(process, engine) for engine in split_by_engine(lines, ranks)]

@@ -35,8 +35,11 @@ NO_SECOND_RANK = f"{NOT_TESTED}it needs two working ranks with the same model an
 
 @dataclass(frozen=True)
 class PromptResult:
-    """`is_answered`: the rank has computed the prompt. It may also reject it without an `error`. `tokens`: 0 from
-    yrnode before 0.3.0, which ignores the requested length. `withheld`: why it was not sent (`engine_room.py`)."""
+    """The outcome of a prompt that was sent to one rank.
+
+    `is_answered`: the rank has computed the prompt. It may also reject it without an `error`. `tokens`: 0 from yrnode
+    before 0.3.0, which ignores the requested length. `withheld`: why it was not sent (`engine_room.py`).
+    """
 
     is_answered: bool = False
     error: str = ""
@@ -58,8 +61,11 @@ class PromptReceiver(Protocol):
 
 @dataclass(eq=False)
 class Member:
-    """`error`: of a prompt. `hit`: of the last one that it got from `source`. `result`: of the external cache.
-    `withheld`: why it has had no room for a prompt."""
+    """A rank in the verification of the cache.
+
+    `error`: of a prompt. `hit`: of the last one that it got from `source`. `result`: of the external cache.
+    `withheld`: why it has had no room for a prompt.
+    """
 
     rank: PromptReceiver
     error: str = ""
@@ -90,7 +96,10 @@ class _Stored:
 
 
 class CacheVerification:
-    """`is_external`: the ranks read from an external cache. `doubt`: why they may share no blocks all the same."""
+    """Verifies that ranks find each other's blocks.
+
+    `is_external`: the ranks read from an external cache. `doubt`: why they may share no blocks all the same.
+    """
 
     def __init__(self, members: Sequence[Member], is_external: bool, doubt: str) -> None:
         self._members = members
@@ -121,7 +130,7 @@ class CacheVerification:
             member.result = self._evaluate_member(member) if self._is_external and not member.error else ""
 
     async def _search_length(self) -> None:
-        """Longer prompts go to two ranks only, until one has a hit."""
+        """Search for a prompt length that has hits. Longer prompts go to two ranks only, until one has a hit."""
         length = self._length
         receivers = self._members
         delays_s = iter(STORE_DELAYS_S)
@@ -144,7 +153,10 @@ class CacheVerification:
             receivers = self._sources
 
     async def _repeat_prompts(self) -> None:
-        """With a length that must have a hit, each rank gets further attempts. The longest prompt is too costly."""
+        """Send further prompts to the ranks without a hit.
+
+        With a length that must have a hit, each rank gets further attempts. The longest prompt is too costly.
+        """
         length = self._length
         if not length.is_proven and (length.is_exhausted or not self._is_long_enough):
             return
@@ -197,7 +209,10 @@ class CacheVerification:
         member.source = prompt.member.rank.name
 
     async def _is_load_stuck(self, member: Member, prompt: _Stored, hit: Hit) -> bool:
-        """If the hits may be those of clients, a new prompt must be answered, and the stored one time out again."""
+        """Whether a prompt has timed out because its load from the cache is stuck.
+
+        If the hits may be those of clients, a new prompt must be answered, and the stored one time out again.
+        """
         if hit is not Hit.POSSIBLE:
             return hit is Hit.PROVEN
         if not await self._store_prompt(member, prompt.words):
@@ -206,7 +221,7 @@ class CacheVerification:
         return result.error == TIMED_OUT
 
     async def _record_miss(self, prompt: _Stored) -> None:
-        """The rank's own cache shows whether the prompt is long enough."""
+        """Record a miss. The rank's own cache shows whether the prompt is long enough."""
         self._missed_words = prompt.words
         if self._is_long_enough:
             return

@@ -73,15 +73,18 @@ class ModelServer:
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """Selects its engine in the metrics."""
+        """The ranks that select its engine in the metrics."""
         return () if self.rank is None else (self.rank,)
 
     def with_default_key(self, other: ModelServer) -> ModelServer:
-        """A key from a script of `env_from` is known only on the rank's node, and is probably the same on all."""
+        """Return the server with the other's API key if it has none.
+
+        A key from a script of `env_from` is known only on the rank's node, and is probably the same on all.
+        """
         return replace(self, key=self.key or other.key)
 
     def count_test(self, request: Mapping[str, Any]) -> AbstractContextManager[LedgerEntry]:
-        """Encloses a request that must not count as a client's."""
+        """Return the context for a request that must not count as a client's."""
         ledger = self.owner.ledger if self.owner else RequestLedger()
         return ledger.count(request.get("max_tokens", request.get("max_output_tokens", 1)))
 
@@ -93,7 +96,7 @@ class ModelServer:
 
 @dataclass(frozen=True)
 class Prompt:
-    """`fields`: more keys of a request for tokens."""
+    """The prompt of a test request. `fields`: more keys of a request for tokens."""
 
     text: str
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -110,7 +113,7 @@ def create_server(params: ServerParams) -> ModelServer:
 async def probe_server(
     http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt, *, by_router: bool = False
 ) -> CheckResult:
-    """The result of `request_token` with its duration, or the reason why the request has failed."""
+    """Return the result of `request_token` with its duration, or the reason why the request has failed."""
     started_at = time.monotonic()
     try:
         result = await request_token(http, server, prompt, by_router=by_router)
@@ -206,17 +209,17 @@ def _build_form(request: Mapping[str, Any]) -> aiohttp.FormData:
 
 
 def create_short_prompt(**fields: Any) -> Prompt:
-    """A new prompt: an answer to a known one could come from a cache."""
+    """Create a new prompt, because the response to a known one could come from a cache."""
     return Prompt(f"canary {time.time_ns()}", fields)
 
 
 def create_long_prompt(words: int, seed: int | None = None) -> Prompt:
-    """With the same `seed` it is the same on every node. Without one it is new."""
+    """Create a prompt of random words. With the same `seed` it is the same on every node. Without one it is new."""
     return Prompt(random.Random(seed).randbytes(words).hex(" "))  # noqa: S311  no secret
 
 
 def count_prompt_tokens(body: Any) -> int:
-    """As the server has counted them, 0 if the answer does not have the number."""
+    """Return the prompt's tokens as the server has counted them, or 0 if the response lacks the number."""
     return read_usage(body, "prompt_tokens") or 0
 
 
@@ -258,12 +261,15 @@ def evaluate_completion(
 
 
 def _reject(reason: str) -> CheckResult:
-    """The server works, which is enough for a start, but the engine was not tested."""
+    """Return the result for a test that the server has rejected.
+
+    The server works, which is enough for a start, but the engine was not tested.
+    """
     return unknown(f"{reason}: the server responds, but the engine was not tested", passes_gate=True, refused=1)
 
 
 def describe_response(status: int, body: Any) -> str:
-    """The status, and the message of the server if it has sent any."""
+    """Return the status, and the message of the server if it has sent any."""
     return f"HTTP {status}: {describe_error(body)}" if body else f"HTTP {status}"
 
 

@@ -89,7 +89,7 @@ def parse_engine_metrics(page: bytes) -> EngineReading:
 
 
 def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineReading]:
-    """The reading of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
+    """Return the reading of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
     lines = [line for line in page.split(b"\n") if line.startswith((b"vllm:", _HTTP))]
     lines = [line for line in lines if b"_bucket{" not in line or line.startswith(_MAX_TOKENS)]
     readings = [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
@@ -101,7 +101,7 @@ def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineRea
 
 
 def split_by_engine(lines: list[bytes], ranks: Sequence[int]) -> list[list[bytes]]:
-    """The metrics of each of these engines, or all metrics together if `ranks` is empty."""
+    """Return the metrics of each of these engines, or all metrics together if `ranks` is empty."""
     if not ranks:
         return [lines]
     by_engine: dict[bytes, list[bytes]] = {b"%d" % rank: [] for rank in ranks}
@@ -111,7 +111,7 @@ def split_by_engine(lines: list[bytes], ranks: Sequence[int]) -> list[list[bytes
 
 
 def sum_values(lines: list[bytes], name: bytes, label: bytes = b"") -> float:
-    """Of the lines that begin with `name` and contain `label`. Raises ValueError."""
+    """Sum the values of the lines that begin with `name` and contain `label`. Raises ValueError."""
     return sum((float(line.rpartition(b" ")[2]) for line in lines if line.startswith(name) and label in line), 0.0)
 
 
@@ -145,7 +145,7 @@ def _to_count(gauge: float) -> int:
 
 
 def _parse_cache_tokens(lines: list[bytes]) -> float:
-    """Earlier releases report only the blocks."""
+    """Return how many tokens the KV cache holds. Earlier releases report only the blocks."""
     config = next((line for line in lines if line.startswith(_CACHE_CONFIG)), b"")
     labels = {name.decode(): float(value) for name, value in _NUMERIC_LABEL.findall(config)}
     in_blocks = labels.get("num_gpu_blocks", 0) * labels.get("block_size", 0)
@@ -153,7 +153,7 @@ def _parse_cache_tokens(lines: list[bytes]) -> float:
 
 
 async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:
-    """The body of a response with status 200, otherwise None."""
+    """Return the body of a response with status 200, otherwise None."""
     status, body = await send_request(http, "GET", url, MAX_PAGE_BYTES)
     return body if status == 200 else None
 
@@ -161,23 +161,23 @@ async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:
 async def read_engines(
     http: aiohttp.ClientSession, url: str, ranks: Sequence[int], timeout_s: float
 ) -> list[EngineReading]:
-    """The readings of `parse_metrics_by_engine`. Raises one of READ_ERRORS."""
+    """Return the readings of `parse_metrics_by_engine`. Raises one of READ_ERRORS."""
     return parse_metrics_by_engine(await run_with_timeout(read_metrics(http, url), timeout_s), ranks)
 
 
 async def read_metrics(http: aiohttp.ClientSession, url: str) -> bytes:
-    """Empty if the server has no such page."""
+    """Return the server's metrics, or nothing if it has no such page."""
     return await read_page(http, f"{url}/metrics") or b""
 
 
 async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
-    """The server's requests in flight, None if it does not count them."""
+    """Return the server's requests in flight, None if it does not count them."""
     page = await read_page(http, f"{url}/load")
     return None if page is None else _to_count(parse_json(page)["server_load"])
 
 
 async def may_be_before(http: aiohttp.ClientSession, url: str, release: str) -> bool:
-    """False only if the server reports this release of vLLM or a later one."""
+    """Whether the server may be older than this release of vLLM. It is true unless the server reports otherwise."""
     try:
         version = parse_json(await read_page(http, f"{url}/version") or b"")["version"]
     except READ_ERRORS:
@@ -186,7 +186,7 @@ async def may_be_before(http: aiohttp.ClientSession, url: str, release: str) -> 
 
 
 def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:
-    """Requests in flight at each engine. `load` is the number at the whole server, None if unknown.
+    """Estimate the requests in flight at each engine. `load` is the number at the whole server, None if unknown.
 
     Requests that no engine reports may be at any engine that reports none: a hung one reports old numbers.
     """
@@ -197,7 +197,10 @@ def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:
 
 
 async def count_unfinished_requests(http: aiohttp.ClientSession, url: str, timeout_s: float) -> int | None:
-    """0 if no process listens there, None if the server does not report the number in time."""
+    """Count the server's unfinished requests.
+
+    It is 0 if no process listens there, and None if the server does not report the number in time.
+    """
     try:
         return await run_with_timeout(_count_unfinished_requests(http, url), timeout_s)
     except aiohttp.ClientConnectorError as e:
@@ -207,7 +210,7 @@ async def count_unfinished_requests(http: aiohttp.ClientSession, url: str, timeo
 
 
 async def _count_unfinished_requests(http: aiohttp.ClientSession, url: str) -> int | None:
-    """Those that the API server counts, or that the engine runs and queues: the larger number."""
+    """Count the requests that the API server has, or that the engine runs and queues: the larger number."""
     load = await read_load(http, url) or 0
     metrics = await read_page(http, f"{url}/metrics")
     # A server that does not count its load reports 0.

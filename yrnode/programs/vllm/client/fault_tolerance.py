@@ -23,7 +23,10 @@ _PREFILL_TIMEOUT_S = 10.0
 
 @dataclass
 class FaultToleranceClient:
-    """`rank_count`: of the group at its start. `path`: empty until the server has answered on one."""
+    """A client for vLLM's fault tolerance API.
+
+    `rank_count`: of the group at its start. `path`: empty until the server has answered on one.
+    """
 
     http: aiohttp.ClientSession
     server: ModelServer
@@ -35,7 +38,7 @@ class FaultToleranceClient:
         return self.path == PATH_SINCE_0_34
 
     async def read_status(self) -> EngineStatus | None:
-        """None without a valid answer."""
+        """Return the engines' status, or None without a valid response."""
         for path in (self.path,) if self.path else (PATH_SINCE_0_34, EARLIER_PATH):
             # The query marks the request in access logs, so that `yrnode logs` can leave it out.
             code, body = await self._request("GET", f"{path}/status?probe=yrnode")
@@ -51,7 +54,7 @@ class FaultToleranceClient:
         return (await self._request("POST", f"{self.path}/apply", body))[0] == 202
 
     async def send_test_request(self, prefill_servers: Sequence[ModelServer]) -> CheckResult:
-        """Has no time limit, because it may wait behind the requests that arrived during the fault."""
+        """Send a test without a time limit, because it may wait behind the requests that arrived during the fault."""
         try:
             return await send_test_request(self.http, self.server, prefill_servers, _PREFILL_TIMEOUT_S)
         except (aiohttp.ClientError, asyncio.TimeoutError) as e:
@@ -86,7 +89,7 @@ def parse_engine_status(body: bytes, rank_count: int) -> EngineStatus | None:
 
 
 def build_instruction(recovery: EngineRecovery, ranks: Sequence[str], master_address: str) -> dict[str, object]:
-    """`ranks`: all with which the group has started, in rank order."""
+    """Build the body of a recovery request. `ranks`: all with which the group has started, in rank order."""
     params: dict[str, object] = {}
     if recovery.ranks_to_remove:
         params["removed_dp_ranks"] = [at for at, rank in enumerate(ranks) if rank in recovery.ranks_to_remove]

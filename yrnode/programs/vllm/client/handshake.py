@@ -83,5 +83,5 @@ def _is_complete(place: Mapping[str, Any]) -> bool:
 
 
 def _has_block(ids: object) -> bool:
-    """Later releases have one list for each kind of layer."""
+    """Whether the IDs include a block. Later releases have one list for each kind of layer."""
     return isinstance(ids, list) and any(isinstance(item, int) or _has_block(item) for item in ids)

@@ -35,7 +35,10 @@ def create_turns() -> GroupTurns:
 
 @dataclass
 class OwnRequests:
-    """Every request to a `ModelServer` with this owner enters its `ledger`."""
+    """Tracks yrnode's own requests to a server.
+
+    Every request to a `ModelServer` with this owner enters its `ledger`.
+    """
 
     _turns: GroupTurns = field(default_factory=create_turns)
     ledger: RequestLedger = field(default_factory=RequestLedger)
@@ -47,7 +50,10 @@ class OwnRequests:
         return self._turns[turn]
 
     def admit_long_prompt(self, text: str, reading: EngineReading, *, clients: int, are_stuck: bool) -> None:
-        """Raises NoRoom. `reading`: a new one. `clients`: their requests in flight, some of which `are_stuck`."""
+        """Raise NoRoom unless the engine has room for the prompt.
+
+        `reading`: a new one. `clients`: their requests in flight, some of which `are_stuck`.
+        """
         # No token is shorter than a character.
         if reason := describe_lack_of_room(reading, len(text), clients=clients, are_requests_stuck=are_stuck):
             raise NoRoom(reason)

@@ -89,14 +89,17 @@ class PromptLength:
             self._select_next()
 
     def record_no_answer(self, words: int, *, is_late: bool) -> None:
-        """An error or a timeout ends the search, unless the engines are known to answer such prompts."""
+        """Record that a prompt has got no response.
+
+        An error or a timeout ends the search, unless the engines are known to answer such prompts.
+        """
         if words > FIRST_WORDS and not self.is_proven:
             self._too_long = words
             reason = f"a prompt of {words} words {'took too long' if is_late else 'got no response'}"
             self._end_search(f"{reason}, and shorter ones had no hit", RETRY_S if is_late else RETRY_AFTER_ERROR_S)
 
     def record_start(self) -> None:
-        """A new engine may have other blocks."""
+        """Record that the engine has started again. A new engine may have other blocks."""
         self.words = self.worked if self.is_proven else self.words
         self.is_proven = False
         if self._pause_s == RETRY_S:
@@ -110,7 +113,7 @@ class PromptLength:
                 self._begin_search()
 
     def describe(self, hit: Hit) -> str:
-        """Why the last prompt was no test."""
+        """Return why the last prompt was no test."""
         if hit is Hit.NONE and not self.is_proven:
             return self.end_reason or f"no prompt has had a hit yet (the next one has {self.words} words)"
         return hit.value

@@ -74,7 +74,10 @@ class LedgerEntry:
     has_arrived: bool = False
 
     def record_response(self, status: int, tokens: int | None = None) -> None:
-        """`tokens`: those of the answer, if it reports them."""
+        """Record what the test has added to the engine's counters.
+
+        `tokens`: those of the answer, if it reports them.
+        """
         if status == 200:
             self.output = self._count_answer(self.max_tokens if tokens is None else min(tokens, self.max_tokens))
         elif status == 500:
@@ -152,7 +155,7 @@ class RequestLedger:
 
     @contextmanager
     def count(self, max_tokens: int = 1) -> Iterator[LedgerEntry]:
-        """Encloses each request that yrnode sends to the engine."""
+        """Count a request that yrnode sends to the engine, for the duration of the block."""
         entry = LedgerEntry(max_tokens)
         self._entries.append(entry)
         try:
@@ -174,7 +177,10 @@ class RequestLedger:
         self._entries = [entry for entry in self._entries if not entry.has_ended]
 
     def divide_rise(self, rise: Counts, elapsed_s: float) -> Shares:
-        """`rise`, `elapsed_s`: since the previous reading."""
+        """Divide the rise of the counters between clients and tests.
+
+        `rise`, `elapsed_s`: since the previous reading.
+        """
         possible = self._bound_open_tests(rise)
         unexplained = self.shares.held + rise - self._ended_output
         short_requests = (unexplained - possible).short_requests

@@ -23,7 +23,9 @@ class InvalidAnswer(Exception):
 
 @dataclass(frozen=True)
 class ServerKind:
-    """`build_fields(text)`: the request without the model's name. One with a `file` is sent as a form.
+    """A kind of model server, with its test request.
+
+    `build_fields(text)`: the request without the model's name. One with a `file` is sent as a form.
 
     `describe_answer(body)` raises InvalidAnswer, or one of `FORM_ERRORS` if the body has another form.
     `generates`: it continues a text, so it takes the fields of a completion and uses the KV cache.
@@ -40,7 +42,7 @@ FORM_ERRORS = (LookupError, TypeError, ValueError, AttributeError, OverflowError
 
 
 def _describe_tokens(body: Any, min_tokens: int = 1) -> str:
-    """The text proves nothing, because that of one token may be empty."""
+    """Describe a response with tokens. The text proves nothing, because that of one token may be empty."""
     finish_reason = body["choices"][0]["finish_reason"]
     tokens = int(body["usage"]["completion_tokens"])
     if finish_reason not in ("length", "stop", "tool_calls") or tokens < min_tokens:
@@ -77,7 +79,10 @@ def _describe_transcript(body: Any) -> str:
 
 
 def _create_sound() -> bytes:
-    """One second of a tone as a WAV file. It is always the same, because vLLM keeps each new one in a cache."""
+    """Return one second of a tone as a WAV file.
+
+    It is always the same, because vLLM keeps each new one in a cache.
+    """
     period = b"".join(
         round(3000 * math.sin(math.tau * at / 40)).to_bytes(2, "little", signed=True) for at in range(40)
     )

@@ -79,7 +79,7 @@ class StageCall:
             return await self._read_response(await self._call.run_decode(json.dumps(request).encode()), entry)
 
     def close(self) -> None:
-        """Prefill then releases the blocks that decode has not fetched."""
+        """Close the call, so that prefill releases the blocks that decode has not fetched."""
         self._call.close()
 
     async def _read_response(self, response: aiohttp.ClientResponse, entry: LedgerEntry) -> StageResponse:
@@ -91,7 +91,7 @@ class StageCall:
 async def send_through_stages(
     http: aiohttp.ClientSession, pair: StagePair, path: str, request: Mapping[str, Any]
 ) -> StageResponse:
-    """Raises aiohttp.ClientError."""
+    """Send a request through prefill and decode. Raises aiohttp.ClientError."""
     with closing(StageCall(http, pair, path)) as call:
         await call.claim_blocks()
         return await call.run_prefill(request) or await call.run_decode(request)

@@ -68,7 +68,10 @@ class RankTester(PromptReceiver, Protocol):
 
 @dataclass(frozen=True)
 class BlockSharing:
-    """Groups with the same `key` find each other's blocks. `doubt`: why even the ranks of one group may not."""
+    """With which groups a group shares blocks.
+
+    Groups with the same `key` find each other's blocks. `doubt`: why even the ranks of one group may not.
+    """
 
     key: object
     doubt: str = ""
@@ -138,7 +141,7 @@ class RankReport:
     """Its keys identify its model, so it shares no blocks with a rank that yrnode 0.5.0 has started."""
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
-        """Its texts have responses of other programs."""
+        """Redact its texts, which have responses of other programs."""
         return replace(self, health=redact(self.health), completion=redact(self.completion))
 
     @property
@@ -151,7 +154,7 @@ class RankReport:
 
     @property
     def external_hits(self) -> int | str:
-        """Tokens, or "not configured"."""
+        """The tokens found in the external cache, or "not configured"."""
         return int(self.counts.external_hits) if self.uses_external_cache else NOT_CONFIGURED
 
     @property
@@ -176,8 +179,11 @@ class RankReport:
 
 @dataclass(frozen=True)
 class VerificationReport:
-    """`router`: "ok", "not configured", or the error of a completion through the router. `cluster_ranks`: the
-    number of ranks on all nodes. `gaps`: by node, why it was not reached."""
+    """The results of `yrnode verify`.
+
+    `router`: "ok", "not configured", or the error of a completion through the router. `cluster_ranks`: the number of
+    ranks on all nodes. `gaps`: by node, why it was not reached.
+    """
 
     ranks: tuple[RankReport, ...]
     router: str = NOT_CONFIGURED
@@ -199,13 +205,13 @@ class VerificationReport:
 
     @property
     def external_hits(self) -> int | str:
-        """Tokens found in the external cache, or "not configured" if no rank uses one."""
+        """The tokens found in the external cache, or "not configured" if no rank uses one."""
         hits = [r.external_hits for r in self.ranks if isinstance(r.external_hits, int)]
         return sum(hits) if hits else NOT_CONFIGURED
 
     @property
     def passed(self) -> bool:
-        """The router and every rank work, and no feature of a rank has missed a hit or logged errors."""
+        """Whether the router and every rank work, and no feature of a rank has missed a hit or logged errors."""
         if self.router not in ("ok", NOT_CONFIGURED) or self.gaps or not all(r.passed for r in self.ranks):
             return False
         return not any(rank.has_missed or rank.logged_errors for rank in self.ranks)

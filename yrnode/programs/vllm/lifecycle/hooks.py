@@ -63,7 +63,7 @@ class RankHooks(DeviceHooks):
         return find_last_exception(lines) if of_request else find_fatal_exception(lines)
 
     def find_recent_error(self, lines: list[str]) -> str:
-        """vLLM also logs harmless errors before its server listens."""
+        """Return the rank's last error. vLLM also logs harmless errors before its server listens."""
         begin = max((at for at, line in enumerate(lines) if STARTED_MARK in line), default=0)
         return find_last_exception(lines) or super().find_recent_error(lines[begin:])
 
@@ -73,8 +73,9 @@ class RankHooks(DeviceHooks):
 
 
 def works_in_lockstep(arguments: Sequence[str]) -> bool:
-    """Data-parallel ranks of a model with experts do. A single rank counts as well: after a failure in its group, it
-    cannot finish a request either.
+    """Whether the rank depends on the others of its group, as data-parallel ranks of a model with experts do.
+
+    A single rank counts as well: after a failure in its group, it cannot finish a request either.
 
     `arguments`: of a rank, from `serve` on. May read the model's config.json. False if its kind is not known.
     """

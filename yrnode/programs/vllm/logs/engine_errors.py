@@ -65,7 +65,7 @@ _NOISE = re.compile(
 
 
 def read_failure_output(path: Path, instance: str) -> list[str]:
-    """The last lines of an instance, and before them those around the first signs of its failure."""
+    """Return the last lines of an instance, and before them those around the first signs of its failure."""
     deadline = time.monotonic() + MAX_SEARCH_S
     reports = Counter[str]()
     recent: deque[tuple[int, str]] = deque(maxlen=FOLLOWING_BLOCKS + 1)
@@ -86,14 +86,14 @@ def read_failure_output(path: Path, instance: str) -> list[str]:
 
 
 def find_fatal_exception(output: list[str]) -> str:
-    """The error that has ended a process or a step of the engine. Empty if there is none."""
+    """Return the error that has ended a process or a step of the engine. Empty if there is none."""
     errors = list_errors(output)
     first = _find_first_error(errors)
     return _describe(first, errors) if first else ""
 
 
 def find_failed_step(output: list[str], within_s: float) -> str:
-    """The exception that has ended a step of a worker within this time. The log has the local time."""
+    """Return the exception that has ended a step of a worker within this time. The log has the local time."""
     now_s = parse_record_time(time.strftime("%d %H:%M:%S"))
     errors = list_errors(output)
     recent = [e for e in errors if e.kind is Kind.STEP and e.at_s is not None and 0 <= now_s - e.at_s <= within_s]
@@ -102,14 +102,14 @@ def find_failed_step(output: list[str], within_s: float) -> str:
 
 
 def find_last_exception(output: list[str]) -> str:
-    """For a rank that answers with errors: the fatal exception, or else the one that it has logged last."""
+    """Return the fatal exception of a rank that responds with errors, or else the one that it has logged last."""
     errors = list_errors(output)
     found = _find_first_error(errors) or next((e for e in reversed(errors) if _is_informative(e)), None)
     return _describe(found, errors) if found else ""
 
 
 def find_root_cause(output: list[str], process_exit: ProcessExit) -> str:
-    """Why the server has exited: the error of the argument parser, the first error, or else its last message."""
+    """Return why the server has exited: the error of the argument parser, the first error, or else its last message."""
     if process_exit.signal in (signal.SIGKILL, signal.SIGTERM):
         # No error has caused the exit, unless an engine had already failed.
         return find_fatal_exception(output)
@@ -160,7 +160,10 @@ def _replaces(later: ErrorRecord, first: ErrorRecord) -> bool:
 
 
 def _find_other_error(errors: list[ErrorRecord]) -> ErrorRecord | None:
-    """For an exit without a fatal error. Requests and transfers also fail while a rank works."""
+    """Find the error that explains an exit without a fatal one.
+
+    Requests and transfers also fail while a rank works.
+    """
     consequences = [e for e in errors if _is_consequence(e)]
     own = [e for e in errors if _is_informative(e)]
     if consequences:
@@ -192,12 +195,18 @@ def _is_victim(error: ErrorRecord) -> bool:
 
 
 def _list_exceptions(error: ErrorRecord) -> list[str]:
-    """A caught exception without a message, such as the timeout of a queue, explains nothing."""
+    """List the error's informative exceptions.
+
+    A caught exception without a message, such as the timeout of a queue, explains nothing.
+    """
     return [*(text for text in error.exceptions[:-1] if " " in text), *error.exceptions[-1:]]
 
 
 def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
-    """Example: "RuntimeError: ... error code is 207001; EL0004: Failed to allocate memory. (device 3)"."""
+    """Describe the error in one line.
+
+    Example: "RuntimeError: ... error code is 207001; EL0004: Failed to allocate memory. (device 3)".
+    """
     chain = [text for text in _list_exceptions(error) if not is_consequence(text)] or error.exceptions[-1:]
     first = chain[0]
     last = chain[-1]
@@ -221,14 +230,14 @@ def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
 
 
 def _find_detail(notes: list[str]) -> str:
-    """The line with the reason. A compiler first writes headings, and which of its steps has failed."""
+    """Return the line with the reason. A compiler first writes headings, and which of its steps has failed."""
     lines = [note[:MAX_REASON_LENGTH] for note in notes[:MAX_COMPARED] if not _FRAME_OF_MESSAGE.search(note)]
     diagnoses = [match[1] for line in lines if (match := _DIAGNOSIS.search(line))]
     return min((*diagnoses, *lines), key=lambda line: bool(_HEADING.search(line)), default="")
 
 
 def _find_reason_nearby(error: ErrorRecord, others: list[ErrorRecord]) -> ErrorRecord | None:
-    """The nearest message that CANN has written outside of a log record."""
+    """Return the nearest message that CANN has written outside of a log record."""
     native = [e for e in others if e is not error and not e.place and e.process in ("", error.process)]
     native = [e for e in native if abs(e.last_line - error.last_line) <= MAX_DISTANCE_LINES]
     explaining = [e for e in native if any(map(find_cann_code, e.notes)) or "error code is" in "".join(e.exceptions)]
@@ -236,7 +245,7 @@ def _find_reason_nearby(error: ErrorRecord, others: list[ErrorRecord]) -> ErrorR
 
 
 def _find_reason(exception: str, notes: list[str]) -> str:
-    """CANN's most specific line. Its summary after `[Error]:` only translates the number."""
+    """Return CANN's most specific line. Its summary after `[Error]:` only translates the number."""
     lines = [line for line in notes if find_cann_code(line) or "[FUNC:" in line or line.startswith("[Error]:")]
     lines = [line for line in lines if not line.endswith("Inner Error!")][:MAX_COMPARED]
     exception_order = _get_table_order(exception) if lines else 0

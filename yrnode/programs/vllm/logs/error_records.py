@@ -83,8 +83,11 @@ class LogLine(NamedTuple):
 
 @dataclass
 class ErrorRecord:
-    """`exceptions`: a chain, whose last one was not caught. `notes`: the lines below them. `at_s`: the time in its
-    log record. `has_continued`: its process has logged work since. `is_late`: the rank was already ending."""
+    """An error in a rank's log.
+
+    `exceptions`: a chain, whose last one was not caught. `notes`: the lines below them. `at_s`: the time in its log
+    record. `has_continued`: its process has logged work since. `is_late`: the rank was already ending.
+    """
 
     kind: Kind
     process: str
@@ -103,12 +106,15 @@ class ErrorRecord:
 
 
 def list_working_engines(text: str) -> list[str]:
-    """An engine for each report of a throughput. The first one after an error may be about the time before it."""
+    """List an engine for each report of a throughput.
+
+    The first one after an error may be about the time before it.
+    """
     return [engine for engine, *rates in _THROUGHPUT.findall(text) if "".join(rates).strip("0.")]
 
 
 def list_errors(output: Iterable[str]) -> list[ErrorRecord]:
-    """The errors in the order of their first lines, without those that the rank has survived."""
+    """Return the errors in the order of their first lines, without those that the rank has survived."""
     parser = _Parser()
     for number, line in enumerate(split_lines(output)):
         parser.add_line(number, line)
@@ -122,7 +128,10 @@ def parse_record_time(text: str) -> int:
 
 
 def find_cann_code(line: str) -> str:
-    """Example: "EL0004". A code that ends in 9999 is a general one."""
+    """Return CANN's error code in the line, such as "EL0004", or an empty string.
+
+    A code that ends in 9999 is a general one.
+    """
     match = _CANN_CODE.search(line)
     return match[1] or match[2] if match else ""
 
@@ -232,7 +241,10 @@ class _Parser:
 
 
 def _is_same_record(error: ErrorRecord, line: LogLine) -> bool:
-    """Several workers without a prefix write the same record at once. The first exception counts."""
+    """Whether the line continues the error's log record.
+
+    Several workers without a prefix write the same record at once. The first exception counts.
+    """
     return error.kind in (Kind.WORKER, Kind.STEP) and bool(line.place) and line.place == error.place
 
 
@@ -243,7 +255,7 @@ def _is_exception(text: str, error: ErrorRecord | None) -> bool:
 
 
 def _find_native_kind(line: LogLine) -> Kind | None:
-    """The kind of an error that has no traceback."""
+    """Return the kind of an error that has no traceback."""
     if PROCESS_DIED.pattern.search(line.text):
         return Kind.DEATH
     if line.level:

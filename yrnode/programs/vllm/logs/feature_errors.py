@@ -45,7 +45,7 @@ _EXPECTED_MARK = "request failure is expected"
 
 
 def find_feature_errors(output: str) -> dict[Feature, FeatureError]:
-    """The first error for each feature."""
+    """Return the first error for each feature."""
     lines = list(split_lines(line for line in output.splitlines() if "ERROR" in line or "WARNING" in line))
     found: dict[Feature, list[str]] = {}
     for first, message in _list_messages(lines):
@@ -63,7 +63,7 @@ def find_feature_errors(output: str) -> dict[Feature, FeatureError]:
 
 
 def _list_messages(lines: Sequence[LogLine]) -> list[tuple[LogLine, str]]:
-    """The first line of each log record, and its text with the exception of its traceback."""
+    """Return the first line of each log record, and its text with the exception of its traceback."""
     records: dict[tuple[str, str, str], list[LogLine]] = {}
     for line in lines:
         records.setdefault((line.process, line.time, line.place), []).append(line)

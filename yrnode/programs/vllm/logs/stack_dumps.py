@@ -17,7 +17,7 @@ _FRAME = re.compile(r'^  File "([^"\n]{1,500})", line (\d+), in (\S{1,80})', re.
 
 
 def list_dumps(directory: Path) -> list[Path]:
-    """Oldest first."""
+    """List the stack dumps, oldest first."""
     try:
         paths = [path for path in directory.iterdir() if _FILE_NAME.fullmatch(path.name)]
         return sorted(paths, key=lambda path: path.lstat().st_mtime)
@@ -26,7 +26,10 @@ def list_dumps(directory: Path) -> list[Path]:
 
 
 def describe_dumps(directory: Path, pids: Collection[int], since: float) -> str:
-    """Where one of these processes was, if any has written a dump since this wall time. Otherwise an empty string."""
+    """Return where one of these processes was, if any has written a dump since this wall time.
+
+    Otherwise an empty string.
+    """
     frames: dict[str, str] = {}
     for path in list_dumps(directory):
         name = _FILE_NAME.fullmatch(path.name)
@@ -41,7 +44,7 @@ def describe_dumps(directory: Path, pids: Collection[int], since: float) -> str:
 
 
 def _read_innermost_frame(path: Path, since: float) -> str:
-    """Of the main thread in the file's last dump."""
+    """Return the innermost frame of the main thread in the file's last dump."""
     with contextlib.suppress(OSError), open_regular(path) as file:
         info = os.fstat(file.fileno())
         file.seek(max(0, info.st_size - MAX_READ_BYTES))

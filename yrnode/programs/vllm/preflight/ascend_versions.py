@@ -53,12 +53,15 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
 
 
 def _is_in_container(context: PreflightContext) -> bool:
-    """A container of `yrnode deploy` gives the daemon the same variables as this check."""
+    """Whether this check runs in the node's container.
+
+    A container of `yrnode deploy` gives the daemon the same variables as this check.
+    """
     return bool(read_own_image(context.host.caller_env))
 
 
 def read_ascend_versions(root: Path, env: Mapping[str, str]) -> dict[str, str]:
-    """The versions of CANN and of the driver, if they are known."""
+    """Return the versions of CANN and of the driver, if they are known."""
     homes = list_cann_homes(root, env)
     driver = parse_driver_version(read_text(root / DRIVER_INFO.lstrip("/")))
     versions = {CANN: next(filter(None, map(_read_cann_version, homes)), ""), DRIVER: driver}
@@ -75,18 +78,18 @@ def _read_cann_version(home: Path) -> str:
 
 
 def parse_toolkit_version(text: str) -> str:
-    """From ascend_toolkit_install.info: `version=8.5.0`. Each parser returns an empty string if there is none."""
+    """Parse ascend_toolkit_install.info: `version=8.5.0`. Each parser returns an empty string if there is none."""
     return _parse_values(text).get("version", "")
 
 
 def parse_driver_version(text: str) -> str:
-    """From the driver's version.info: `Version=25.2.3`, or `package_version=25.2.3` if there is no other."""
+    """Parse the driver's version.info: `Version=25.2.3`, or `package_version=25.2.3` if there is no other."""
     values = _parse_values(text)
     return values.get("version", "") or values.get("package_version", "")
 
 
 def parse_cfg_version(text: str) -> str:
-    """From version.cfg: `toolkit_running_version=[7.8.0.2.212:8.5.0]`."""
+    """Parse version.cfg: `toolkit_running_version=[7.8.0.2.212:8.5.0]`."""
     values = _parse_values(text)
     for name in ("toolkit_running_version", "runtime_running_version"):
         for part in values.get(name, "").strip("[]").split(","):

@@ -18,14 +18,17 @@ BACKEND_ATTRIBUTE = "self.m_store"
 
 @dataclass(frozen=True)
 class MissingFeature:
-    """`name`: a method of the SDK's client, or a keyword of one. `user`: the backend's method that needs it."""
+    """A feature that the backend uses and the SDK lacks.
+
+    `name`: a method of the SDK's client, or a keyword of one. `user`: the backend's method that needs it.
+    """
 
     name: str
     user: str
 
 
 def list_rejected_keywords(caller_source: str, backend_source: str) -> list[str]:
-    """The keywords that the caller always passes to the backend's constructor, and that this does not take."""
+    """Return the keywords that the caller always passes to the backend's constructor, and that this does not take."""
     constructor = next((m for m in _list_backend_methods(backend_source) if m.name == "__init__"), None)
     if constructor is None or constructor.args.kwarg is not None:
         return []
@@ -41,7 +44,10 @@ def list_rejected_keywords(caller_source: str, backend_source: str) -> list[str]
 
 
 def list_missing_features(backend_source: str, client: Mapping[str, Sequence[str] | None]) -> list[MissingFeature]:
-    """`client`: by method of the SDK's client, the names of its parameters, or None if it may take any."""
+    """List the features that the backend uses and the SDK lacks.
+
+    `client`: by method of the SDK's client, the names of its parameters, or None if it may take any.
+    """
     methods = _list_backend_methods(backend_source)
     assigned = (pair for method in methods for pair in _list_assigned_calls(method))
     clients = {target for target, call in assigned if ast.unparse(call.func) == CLIENT_CLASS}
@@ -77,7 +83,9 @@ def _list_assigned_calls(function: ast.FunctionDef) -> Iterator[tuple[str, ast.C
 
 
 def _list_keywords(call: ast.Call, function: ast.FunctionDef) -> Iterator[str]:
-    """Those that are written out, and those that the function puts into a `**` argument without a condition."""
+    """Yield the call's keywords: those that are written out, and those that the function always puts into a `**`
+    argument.
+    """
     yield from (keyword.arg for keyword in call.keywords if keyword.arg)
     unpacked = {ast.unparse(keyword.value) for keyword in call.keywords if keyword.arg is None}
     for statement in function.body:

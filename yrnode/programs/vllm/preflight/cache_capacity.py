@@ -166,7 +166,10 @@ def _count_indexer_elements(config: Mapping[str, Any], flags: Mapping[str, Any],
 
 
 def _count_draft_layers(config: Mapping[str, Any], flags: Mapping[str, Any]) -> int:
-    """The store also gets the blocks of speculative decoding. Only those of MTP are described by the model itself."""
+    """Count the layers of the draft model.
+
+    The store also gets the blocks of speculative decoding. Only those of MTP are described by the model itself.
+    """
     speculation = flags.get("speculative-config")
     if speculation is None:
         return 0

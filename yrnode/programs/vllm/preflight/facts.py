@@ -17,7 +17,7 @@ MODEL_FACT = "model "
 
 
 def collect_facts(context: PreflightContext) -> dict[str, str]:
-    """This runs the ranks' Python."""
+    """Collect the facts about the ranks that nodes compare. This runs the ranks' Python."""
     host = context.host
     ranks = context.select_specs("rank")
     # A seed that `apply` has chosen is the same on all nodes, and a node that has only the file does not know it.
@@ -35,7 +35,7 @@ def collect_facts(context: PreflightContext) -> dict[str, str]:
 
 
 def _compute_model_digests(cluster: Cluster, node: str) -> dict[str, str]:
-    """The digest of each group's model on this node, if it is a directory that can be read."""
+    """Return the digest of each group's model on this node, if it is a directory that can be read."""
     digests = {}
     for name, group in list_node_groups(cluster, node).items():
         path = Path(group.model)

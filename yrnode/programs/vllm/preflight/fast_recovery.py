@@ -27,7 +27,7 @@ _NEEDED = "a persistent directory; otherwise each new container compiles again"
 
 
 def check_compiled_files(context: PreflightContext) -> list[Finding]:
-    """The files that the ranks compile should survive a new container and a reboot."""
+    """Check that the files that the ranks compile survive a new container and a reboot."""
     ranks = [(spec, spec.compile_dir) for spec in context.specs if spec.compile_dir is not None]
     if not ranks:
         return [Finding.not_applicable(COMPILED_FILES, "no rank on this node")]
@@ -51,7 +51,7 @@ def _check_rank(spec: ComponentSpec, top: Path, mounts: Mapping[str, str]) -> It
 
 
 def check_fault_tolerance(context: PreflightContext) -> list[Finding]:
-    """vLLM's own time limits must leave room for a recovery inside the engines."""
+    """Check that vLLM's own time limits leave room for a recovery inside the engines."""
     cluster = context.host.cluster
     node = context.host.node
     return [

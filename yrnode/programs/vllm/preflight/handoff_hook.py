@@ -46,7 +46,10 @@ def check_handoff_hook(context: PreflightContext) -> list[Finding]:
 
 
 def _remove_own_package(rank: ComponentSpec) -> ComponentSpec:
-    """Each rank has a copy of it, and would count as an installation of its own."""
+    """Return the rank without yrnode's package in its PYTHONPATH.
+
+    Each rank has a copy of it, and would count as an installation of its own.
+    """
     return replace(rank, env={**rank.env, "PYTHONPATH": rank.env["PYTHONPATH"].rpartition(os.pathsep)[0]})
 
 

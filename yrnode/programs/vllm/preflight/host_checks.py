@@ -96,7 +96,10 @@ def list_checks(stage: Stage) -> Checks:
 
 
 def _check_model_access(context: PreflightContext) -> list[Finding]:
-    """The daemon must start and adopt its components even if the mount of a model does not answer."""
+    """Check that the model can be read.
+
+    The daemon must start and adopt its components even if the mount of a model does not answer.
+    """
     return run_concurrently([("models", model_files.check_model_access)], context, QUICK_TIMEOUT_S)
 
 

@@ -43,7 +43,7 @@ def _check_cache_client(rank: ComponentSpec) -> Iterator[Finding]:
 
 
 def check_hash_seed(context: PreflightContext) -> list[Finding]:
-    """Ranks with different seeds do not find each other's blocks in the external cache."""
+    """Check the hash seeds. Ranks with different seeds do not find each other's blocks in the external cache."""
     cluster = context.host.cluster
     seeded = {name for name, group in cluster.groups.items() if group.hash_seed}
     programs = {spec.argv[: spec.program_length] for spec in context.select_specs("rank") if spec.group in seeded}
@@ -62,7 +62,9 @@ def check_hash_seed(context: PreflightContext) -> list[Finding]:
 
 
 def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
-    """Groups that share blocks in the external cache: those of one model, and prefill and decode groups of a pair."""
+    """List the sets of groups that share blocks in the external cache: those of one model, and prefill and decode of
+    a pair.
+    """
     models = {
         name: group.model.rstrip("/")
         for name, group in cluster.groups.items()
@@ -82,7 +84,7 @@ def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
 
 
 def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:
-    """The seed by group and node. Empty: unset, so that each process has another one."""
+    """Return the seed by group and node. Empty: unset, so that each process has another one."""
     seeds = {}
     for name in groups:
         group = cluster.groups[name]
@@ -96,7 +98,7 @@ def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:
 
 
 def evaluate_hash_seeds(sets: Iterable[Mapping[str, str]]) -> list[Finding]:
-    """`sets`: for each set of groups that share blocks, their seeds."""
+    """Report seeds that are random or differ. `sets`: for each set of groups that share blocks, their seeds."""
     sets = [seeds for seeds in sets if seeds]
     if not sets:
         return [Finding.not_applicable(SEED, "no group uses the external cache")]

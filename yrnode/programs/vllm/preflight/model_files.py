@@ -93,7 +93,7 @@ def _download_again(path: Path) -> str:
 
 
 def load_model_config(path: Path) -> Mapping[str, Any]:
-    """config.json of a model directory, empty if it cannot be read."""
+    """Return the config.json of a model directory. It is empty if it cannot be read."""
     try:
         return parse_object((path / "config.json").read_bytes())
     except OSError:
@@ -112,7 +112,10 @@ def describe_unreadable_config(path: Path) -> str:
 
 
 def has_experts(config: Mapping[str, Any]) -> bool:
-    """A model with several parts has them in a nested config, such as `text_config` or `llm_config`."""
+    """Whether the model has experts.
+
+    A model with several parts has them in a nested config, such as `text_config` or `llm_config`.
+    """
     if any(config.get(key) not in (None, 0, 1) for key in _EXPERT_KEYS):
         return True
     return any(has_experts(part) for part in config.values() if isinstance(part, Mapping))
@@ -138,7 +141,7 @@ def is_glm5(config: Mapping[str, Any]) -> bool:
 
 
 def list_model_files(path: Path) -> dict[str, int]:
-    """Sizes of the regular files in the directory, by name."""
+    """Return the sizes of the regular files in the directory, by name."""
     return {entry.name: entry.stat().st_size for entry in os.scandir(path) if entry.is_file()}
 
 
@@ -156,7 +159,10 @@ def _check_files(title: str, path: Path, args: Mapping[str, Any]) -> Iterator[Fi
 def _check_weights(
     title: str, path: Path, sizes: Mapping[str, int], indexes: Mapping[str, set[str] | None]
 ) -> Iterator[Finding]:
-    """`indexes`: see `read_weight_indexes`. If one of them is complete, the others are leftovers."""
+    """Check that the model has all files of its weights.
+
+    `indexes`: see `read_weight_indexes`. If one of them is complete, the others are leftovers.
+    """
     needed = "all files in its index"
     is_rotation_listed = any(ROTATION in files for files in indexes.values() if files)
     if ROTATION in sizes and not is_rotation_listed:
@@ -203,7 +209,10 @@ def measure_weights(path: Path) -> int:
 
 
 def _list_unindexed_weights(path: Path) -> set[str]:
-    """Like vLLM, take the first format that is there. Mistral's consolidated files repeat the others."""
+    """List the weights in the first format that is there, as vLLM does.
+
+    Mistral's consolidated files repeat the others.
+    """
     for pattern in WEIGHTS:
         if files := {file.name for file in path.glob(pattern)}:
             return {name for name in files if not name.startswith("consolidated")} or files
@@ -211,7 +220,7 @@ def _list_unindexed_weights(path: Path) -> set[str]:
 
 
 def read_weight_indexes(path: Path) -> dict[str, set[str] | None]:
-    """The files in each index of the weights. None if the index cannot be read or is empty."""
+    """Return the files in each index of the weights. None if the index cannot be read or is empty."""
     indexes: dict[str, set[str] | None] = {}
     for index in sorted(path.glob(INDEX)):
         try:
@@ -243,7 +252,7 @@ def _check_length(title: str, config: Mapping[str, Any], args: Mapping[str, Any]
 
 
 def get_max_context(config: Mapping[str, Any]) -> int | None:
-    """The longest context in tokens. A model with several parts has it in the config of its text part."""
+    """Return the longest context in tokens. A model with several parts has it in the config of its text part."""
     text = config.get("text_config")
     values = (part.get("max_position_embeddings") for part in (config, text) if isinstance(part, Mapping))
     return next((value for value in values if isinstance(value, int)), None)
@@ -254,7 +263,8 @@ def list_compared_files(path: Path) -> list[tuple[str, int]]:
 
 
 def compute_model_digest(path: Path) -> str:
-    """A digest that nodes can compare, without reading the weights: config, index, and names and sizes of all files.
+    """Return a digest that nodes can compare, without reading the weights: config, index, and names and sizes of all
+    files.
 
     Raises OSError if the directory cannot be read.
     """

@@ -30,7 +30,7 @@ Row = Sequence[str]
 
 @dataclass(frozen=True)
 class NpuDevice:
-    """`processes`: those that use the device, as `name (pid N)`."""
+    """An NPU as npu-smi shows it. `processes`: those that use the device, as `name (pid N)`."""
 
     number: int
     card: int
@@ -75,7 +75,7 @@ def _parse_devices(rows: Sequence[Row]) -> Iterator[NpuDevice]:
 
 
 def _parse_processes(rows: Sequence[Row]) -> Iterator[tuple[tuple[int, int], str]]:
-    """Each process with the numbers of its card and chip. The first row is the header."""
+    """Yield each process with the numbers of its card and chip. The first row is the header."""
     pid = _find_column(rows[0], _PROCESS_ID) if rows else 0
     name = _find_column(rows[0], _PROCESS_NAME) if rows else 0
     for row in rows[1:]:
@@ -86,7 +86,7 @@ def _parse_processes(rows: Sequence[Row]) -> Iterator[tuple[tuple[int, int], str
 
 
 def _find_column(row: Row, title: str) -> int:
-    """0 without such a column. The first one always has the numbers."""
+    """Return the index of the column, or 0 without one. The first one always has the numbers."""
     return next((index for index, cell in enumerate(row) if cell.lower() == title), 0)
 
 

@@ -65,7 +65,10 @@ class Driver:
 
 
 def create_driver(context: PreflightContext) -> Driver:
-    """The PATH of a node or a group may be the only one with the driver's tools."""
+    """Create the access to the driver's tools.
+
+    The PATH of a node or a group may be the only one with the driver's tools.
+    """
     env = context.host.engine_env
     paths = (each.get("PATH") for each in (env, *(spec.env for spec in context.specs if spec.device_shares)))
     return Driver({**env, "PATH": ":".join(dict.fromkeys(filter(None, paths)))}, context.driver, context.root)
@@ -90,12 +93,15 @@ def are_npus_idle(env: Mapping[str, str]) -> bool:
 
 
 def _is_complete(table: str) -> bool:
-    """The list of processes follows the last device, so a table without it may lack devices."""
+    """Whether npu-smi's table is complete.
+
+    The list of processes follows the last device, so a table without it may lack devices.
+    """
     return "process" in table.lower()
 
 
 def get_required_devices(context: PreflightContext) -> dict[int, float]:
-    """The share of its memory that a rank uses, by device. 0 for a device that only the worker uses."""
+    """Return the share of its memory that a rank uses, by device. 0 for a device that only the worker uses."""
     shares = dict.fromkeys(context.host.cluster.datasystem.remote_h2d, 0.0)
     return shares | {device: share for spec in context.specs for device, share in spec.device_shares.items()}
 
@@ -125,7 +131,7 @@ def _summarize_device(device: NpuDevice) -> Npu:
 
 
 def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], device_files: int) -> list[Finding]:
-    """For a trial. One line names all devices that are in use."""
+    """Evaluate the NPUs for a trial. One line names all devices that are in use."""
     if _IN_OTHER_CONTAINER in result.output + result.stderr:
         message = "another container has them, so their number and health were not checked"
         return [Finding.expected(NAME, message).as_unchecked()]
@@ -139,7 +145,9 @@ def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], de
 def evaluate_npus(
     result: CommandResult, required: Mapping[int, float], node_running: bool, device_files: int = 0
 ) -> list[Finding]:
-    """`required`: see `get_required_devices`. `device_files`: the number of NPUs in /dev.
+    """Check that the required NPUs exist, are healthy and have free memory.
+
+    `required`: see `get_required_devices`. `device_files`: the number of NPUs in /dev.
 
     The memory is not checked while this node's own ranks use it.
     """
@@ -221,13 +229,13 @@ def build_address_command(tool: str, device: int) -> list[str]:
 
 
 def parse_link_status(text: str) -> str:
-    """UP, DOWN, or empty if the output is not understood."""
+    """Return UP, DOWN, or an empty string if the output is not understood."""
     match = _LINK_STATUS.search(text)
     return match[1].upper() if match else ""
 
 
 def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
-    """`results`: by device."""
+    """Warn of NPU links that are not up. `results`: by device."""
     statuses = {n: parse_link_status(r.output) or r.describe_failure() for n, r in results.items()}
     problems = {device: status for device, status in statuses.items() if status != "UP"}
     if not problems:
@@ -242,7 +250,10 @@ def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
 
 
 def check_npu_addresses(context: PreflightContext) -> list[Finding]:
-    """Transfers to an NPU fail if the file has another address for it, with errors that name neither."""
+    """Compare the addresses of the NPUs with those in the host's file.
+
+    Transfers to an NPU fail if the file has another address for it, with errors that name neither.
+    """
     written = dict(re.findall(r"(?m)^\s*address_(\d+)\s*=\s*([\d.]+)", context.read_host_file(ADDRESS_FILE)))
     devices = [device for device in map(str, sorted(get_required_devices(context))) if device in written]
     driver = create_driver(context)

@@ -21,7 +21,7 @@ QUOTED_NAME = re.compile(r"""["']([A-Z]\w+)["']""")
 
 
 def describe_packages(model_types: list[str], variables: list[str]) -> dict[str, Any]:
-    """The fields of `InstalledPackages`."""
+    """Return the fields of `InstalledPackages`."""
     transformers = find_package("transformers")
     return {
         "versions": {name: get_package_version(name) for name in DISTRIBUTIONS},
@@ -31,7 +31,7 @@ def describe_packages(model_types: list[str], variables: list[str]) -> dict[str,
 
 
 def list_ignored_variables(names: list[str]) -> list[str]:
-    """The variables whose name is no text in the source of vLLM and its plug-ins, which ignore them silently."""
+    """Return the variables whose name is no text in the source of vLLM and its plug-ins, which ignore them silently."""
     entries = (entry for each in importlib.metadata.distributions() for entry in each.entry_points)
     plugins = {entry.module.partition(".")[0] for entry in entries if entry.group.startswith("vllm.")}
     packages = [package for name in ("vllm", *plugins) if (package := find_package(name))]
@@ -44,7 +44,10 @@ def list_ignored_variables(names: list[str]) -> list[str]:
 
 
 def list_missing_names(names: dict[str, list[str]]) -> list[str] | None:
-    """`names`: by a pattern for files of vLLM. Those of files that have moved are left out. None without vLLM."""
+    """List the names that vLLM's source lacks.
+
+    `names`: by a pattern for files of vLLM. Those of files that have moved are left out. None without vLLM.
+    """
     package = find_package("vllm")
     if package is None:
         return None
@@ -57,7 +60,7 @@ def list_missing_names(names: dict[str, list[str]]) -> list[str] | None:
 
 
 def describe_backend() -> dict[str, Any]:
-    """The fields of `InstalledBackend`."""
+    """Return the fields of `InstalledBackend`."""
     package = find_package("vllm_ascend")
     file = next(package.glob(f"distributed/**/{BACKEND}"), None) if package else None
     source = file.read_text("utf-8") if file else ""
@@ -99,7 +102,7 @@ def get_package_version(name: str) -> str | None:
 
 
 def describe_client() -> dict[str, list[str] | None]:
-    """By attribute of the SDK's client for devices: the names of its parameters, or None if it may take any."""
+    """Return the parameters of each attribute of the SDK's client for devices, or None for one that may take any."""
     client = getattr(sys.modules["yr.datasystem"], "HeteroClient", None)
     return {name: list_parameters(value) for name, value in inspect.getmembers(client)} if client else {}
 

@@ -81,7 +81,10 @@ def _check_client(context: PreflightContext, pool: str, env: Mapping[str, str], 
 def _compare_with_master(
     context: PreflightContext, pool: str, source: str, named: Endpoint | None
 ) -> Iterator[Finding]:
-    """`source`: the file or the key that has this address for the master."""
+    """Warn if no master runs at the named address.
+
+    `source`: the file or the key that has this address for the master.
+    """
     cluster = context.host.cluster
     if named is None:
         return
@@ -122,7 +125,7 @@ def _check_service(context: PreflightContext, key: str, spec: ComponentSpec) -> 
 
 
 def _check_master(context: PreflightContext, key: str, master: Master, path: str | None) -> Iterator[Finding]:
-    """`path`: of the MetaService's file."""
+    """Check the master's ports, address and health check. `path`: of the MetaService's file."""
     cluster, node = context.host.cluster, context.host.node
     source = f"services.{key}.argv" if master.pool == MOONCAKE else path or f"a file that {META_VARIABLE} names"
     others = [use for use in list_node_ports(cluster, node) if use.path[:2] != ("services", key)]

@@ -28,7 +28,7 @@ _VLLM_VARIABLE = re.compile(r"VLLM_\w+")
 
 @dataclass(frozen=True)
 class InstalledPackages:
-    """`model_types`: GLM-5's, if transformers has it."""
+    """The packages in the ranks' Python. `model_types`: GLM-5's, if transformers has it."""
 
     versions: Mapping[str, str | None]
     model_types: Sequence[str] = ()
@@ -42,7 +42,7 @@ def check_python_packages(context: PreflightContext) -> list[Finding]:
 
 
 def read_packages(rank: ComponentSpec, variables: Sequence[str] = ()) -> InstalledPackages | None:
-    """None if the Python of the rank's program is not known. Raises NoResult."""
+    """Query the packages of the rank's Python, or return None if that is not known. Raises NoResult."""
     python = find_python_command(rank.program, rank.env)
     if not python:
         return None

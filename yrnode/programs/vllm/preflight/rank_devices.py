@@ -18,7 +18,7 @@ def check_rank_devices(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_rank_devices(cluster: Cluster) -> list[Finding]:
-    """For all nodes, because a group cannot start without any of them."""
+    """Check the devices of the ranks on all nodes, because a group cannot start without any of them."""
     found = (finding for name, group in cluster.groups.items() for finding in _evaluate_group(name, group))
     return list(dict.fromkeys(found))
 

@@ -22,7 +22,7 @@ _MIB = 1024**2
 
 
 def check_standbys(context: PreflightContext) -> list[Finding]:
-    """Only warnings, because a rank also starts without a standby."""
+    """Check that the standbys can run. These are only warnings, because a rank also starts without one."""
     ranks = [spec for spec in context.specs if spec.standby]
     if not ranks:
         return []
@@ -65,7 +65,10 @@ def check_queue_memory(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_queue_memory(devices: Iterable[int], free: int) -> Finding:
-    """`devices`: how many each rank of this node has. The worker's memory is not in /dev/shm."""
+    """Check that /dev/shm has room for the ranks' queues.
+
+    `devices`: how many each rank of this node has. The worker's memory is not in /dev/shm.
+    """
     size = sum(BROADCAST + RESPONSE * count for count in devices)
     message = f"{free // _MIB} MiB free"
     needed = f"up to {size // _MIB} MiB for the ranks' queues"

@@ -58,7 +58,7 @@ def check_stall_timeout(context: PreflightContext) -> list[Finding]:
 
 
 def check_hccl_ports(context: PreflightContext) -> list[Finding]:
-    """HCCL must not be able to take a port of the cluster file, and neither must Mooncake below."""
+    """Check that HCCL cannot take a port of the cluster file. The same holds for Mooncake below."""
     return evaluate_hccl_ports(context.host.cluster, context.host.node)
 
 

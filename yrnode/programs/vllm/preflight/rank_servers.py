@@ -32,7 +32,7 @@ def check_socket_dirs(context: PreflightContext) -> list[Finding]:
 
 
 def check_listen_addresses(context: PreflightContext) -> list[Finding]:
-    """Also those of other nodes, because this one may have to reach them."""
+    """Check the addresses of the servers, also on other nodes, because this one may have to reach them."""
     cluster = context.host.cluster
     node = context.host.node
     servers = [s for name in cluster.nodes for s in layout.list_node_servers(cluster, name) if s.port is not None]
@@ -57,7 +57,7 @@ def check_metrics(context: PreflightContext) -> list[Finding]:
 
 
 def _find_excluded_client(cluster: Cluster, server: Server) -> str:
-    """Why a server that only its own node can reach cannot work in this cluster, or an empty string."""
+    """Return why a server that only its own node can reach cannot work in this cluster, or an empty string."""
     socket = layout.get_server_socket(cluster, server)
     address = layout.get_server_address(cluster, server)
     is_loopback = address != cluster.nodes[server.node].address and ip_address(address).is_loopback
@@ -76,7 +76,7 @@ def _find_excluded_client(cluster: Cluster, server: Server) -> str:
 
 @derive_once
 def _list_client_nodes(cluster: Cluster, group: str) -> list[str]:
-    """The nodes that send requests to the servers of the group, sorted."""
+    """Return the nodes that send requests to the servers of the group, sorted."""
     decode_groups = [name for name in list_peers(cluster, group) if group in list_prefill_groups(cluster, name)]
     nodes = {node for name in (group, *decode_groups) for node in layout.list_group_nodes(cluster.groups[name])}
     if cluster.router is not None and group in layout.list_router_groups(cluster):

@@ -19,7 +19,10 @@ from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 
 @dataclass(frozen=True)
 class RankSetup:
-    """`flags`: with those of vLLM's config file, if this host has it. `release`: of vllm-ascend, or empty."""
+    """The flags and variables of a rank.
+
+    `flags`: with those of vLLM's config file, if this host has it. `release`: of vllm-ascend, or empty.
+    """
 
     group: str
     flags: Mapping[str, Any]
@@ -39,7 +42,7 @@ def read_rank_setup(rank: ComponentSpec) -> RankSetup:
 
 
 def list_cluster_setups(cluster: Cluster, release: str = "") -> Iterator[RankSetup]:
-    """Those of all nodes, without the variables that only a host knows."""
+    """Yield the setups of the ranks on all nodes, without the variables that only a host knows."""
     for name, group in cluster.groups.items():
         derived = {KV_TRANSFER_KEY: build_transfer_config(group, None, 0) or False}
         for server in list_distinct_servers(group):

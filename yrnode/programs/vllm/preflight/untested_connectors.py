@@ -180,7 +180,10 @@ def _name_check(gap: Gap) -> str:
 
 
 def _advises_against_cache(gap: Gap) -> bool:
-    """The cache stays if a setting cures the gap, or if the release is merely later than a tested one."""
+    """Whether the advice is to remove the cache.
+
+    The cache stays if a setting cures the gap, or if the release is merely later than a tested one.
+    """
     if not _is_store(gap) or gap.is_only_later_release:
         return False
     return bool(gap.releases) or not gap.traits or not all(trait in _CURES for trait in gap.traits)

@@ -20,7 +20,10 @@ DENSE_MODEL_ERROR = "Non-MoE models do not support external data parallel"
 
 
 def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]) -> list[Finding]:
-    """`announce`: called with a line for the operator before the slow import."""
+    """Let vLLM validate each group's configuration.
+
+    `announce`: called with a line for the operator before the slow import.
+    """
     # The ranks of a group on one node differ only in their numbers, ports and devices.
     first_ranks: dict[str, ComponentSpec] = {}
     for spec in context.select_specs("rank"):
@@ -51,7 +54,10 @@ def report_unchecked_groups(context: PreflightContext, reason: str) -> list[Find
 
 
 def _evaluate_switches(name: str, args: Mapping[str, Any], check: CheckedRank) -> Iterator[Finding]:
-    """A cluster file has one meaning on all nodes, so `false` cannot depend on the defaults of an installation."""
+    """Report the flags that stay on although the file sets them to `false`.
+
+    A cluster file has one meaning on all nodes, so `false` cannot depend on the defaults of an installation.
+    """
     for flag in sorted(check.switches_on):
         if args.get(flag) is False:
             message = f"{flag}: false gives no flag, so vLLM's default applies, which may be on"
@@ -87,7 +93,10 @@ def _advise(name: str, group: Group, check: CheckedRank) -> str:
 
 
 def _names_module(error: str, module: str) -> bool:
-    """Python names the first part of a dotted name that is missing, and vLLM a module that lacks the class."""
+    """Whether the error is about this module.
+
+    Python names the first part of a dotted name that is missing, and vLLM a module that lacks the class.
+    """
     parts = module.split(".")
     missing = (f"No module named '{'.'.join(parts[: count + 1])}'" for count in range(len(parts)))
     return f"not found in {module}" in error or any(text in error for text in missing)

@@ -32,7 +32,9 @@ class FlagStage(IntEnum):
 
 @dataclass(frozen=True)
 class CheckedRank:
-    """`stage`: the step that has given the result. `detail`: one line without secrets.
+    """The result of vLLM's validation of one rank.
+
+    `stage`: the step that has given the result. `detail`: one line without secrets.
 
     `switches_on`: the flags that vLLM has on, or may choose to switch on.
     """
@@ -44,7 +46,7 @@ class CheckedRank:
 
 
 def check_ranks(ranks: Sequence[ComponentSpec], *, may_open_idle_npus: bool = True) -> list[CheckedRank]:
-    """The result for each rank. Blocks for up to the query's time limit for each installation of vLLM."""
+    """Return the result for each rank. Blocks for up to the query's time limit for each installation of vLLM."""
     checks: dict[int, CheckedRank] = {}
     for batch in group_by_installation(ranks):
         checks.update(zip(map(id, batch), _check_batch(batch, may_open_idle_npus), strict=True))
@@ -53,7 +55,8 @@ def check_ranks(ranks: Sequence[ComponentSpec], *, may_open_idle_npus: bool = Tr
 
 
 def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
-    """The result for a rollout, for which it is enough that the parser accepts the flags and no later stage objects.
+    """Return the result for a rollout, for which it is enough that the parser accepts the flags and no later stage
+    objects.
 
     The command line of `running` is known to work. If it is rejected too, the query differs from a real start from
     that stage on, for example because a plug-in needs an NPU.

@@ -86,7 +86,10 @@ def check_in_fork(module: str, words: list[str], env: dict[str, str], uid: int) 
 
 
 def check_command(module: str, words: list[str], uid: int, switches: list[str]) -> list[str]:
-    """Adds to `switches`, which are known even if a later stage fails."""
+    """Validate a command line, and return the result, its stage and a message.
+
+    Adds to `switches`, which are known even if a later stage fails.
+    """
     stage = FLAGS
     try:
         if not module.startswith("vllm."):
@@ -129,7 +132,7 @@ def create_parser() -> tuple[Any, Any, Any]:
 
 
 def list_switches_on(parser: Any, args: Namespace) -> list[str]:
-    """The flags that `--no-…` would switch off. With the value None, vLLM chooses later."""
+    """Return the flags that `--no-…` would switch off. With the value None, vLLM chooses later."""
     actions = parser._option_string_actions
     flags = (flag for flag in actions if getattr(args, actions[flag].dest, False) is not False)
     return [flag.removeprefix("--no-") for flag in flags if flag.startswith("--no-")]
@@ -176,7 +179,7 @@ def build_config(command: Any, args: Namespace) -> Any:
 
 
 def list_repositories(args: Namespace) -> list[str]:
-    """The draft model, tokenizer and configuration that vLLM would download by their names."""
+    """Return the draft model, tokenizer and configuration that vLLM would download by their names."""
     values = vars(args)
     draft = values.get("speculative_config") or {}
     names = (draft.get("model"), values.get("tokenizer"), values.get("hf_config_path"))
@@ -188,7 +191,10 @@ def forbid_process(*_: object) -> NoReturn:
 
 
 def inspect_model(inspect: Any) -> object:
-    """vLLM would import everything again in another process, and report any error as an unsupported model."""
+    """Inspect the model's class in this process.
+
+    vLLM would import everything again in another process, and report any error as an unsupported model.
+    """
     try:
         return inspect()
     except Exception as e:
@@ -243,7 +249,10 @@ def stop(*_: object, **__: object) -> NoReturn:
 
 
 def check_constructor(connector: Any, transfer: Any, config: Any) -> None:
-    """The worker's side checks its settings, and then fails here because it has no process group."""
+    """Construct the connector to test its settings.
+
+    The worker's side checks its settings, and then fails here because it has no process group.
+    """
     role = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.v1").KVConnectorRole.WORKER
     config = copy.copy(config)
     config.kv_transfer_config = transfer
@@ -271,7 +280,7 @@ def may_be_caused_by_sandbox(error: BaseException, uid: int) -> bool:
 
 
 def list_causes(error: BaseException | None) -> Iterator[BaseException]:
-    """The error and those that led to it, also inside an error of Pydantic."""
+    """Return the error and those that led to it, also inside an error of Pydantic."""
     while error is not None:
         yield error
         for problem in list_validation_problems(error):

@@ -45,8 +45,11 @@ _EFFECTS = {
 
 @dataclass(frozen=True)
 class InstalledBackend:
-    """`package`: the directory of vllm_ascend. `file`: of the backend. Both are empty if they are missing.
-    `sdk_error`: why the SDK cannot be imported. `client`: see `backend_source.list_missing_features`."""
+    """The datasystem's backend in the installed vllm-ascend.
+
+    `package`: the directory of vllm_ascend. `file`: of the backend. Both are empty if they are missing. `sdk_error`:
+    why the SDK cannot be imported. `client`: see `backend_source.list_missing_features`.
+    """
 
     versions: Mapping[str, str | None] = field(default_factory=dict)
     package: str = ""
@@ -64,7 +67,7 @@ def check_yuanrong_backend(context: PreflightContext) -> list[Finding]:
 
 
 def check_backend_before_start(context: PreflightContext) -> list[Finding]:
-    """The same, without the delay for the fake vLLM, which has no backend."""
+    """Check the backend, without the delay for the fake vLLM, which has no backend."""
     ranks = [spec for spec in context.select_specs("rank") if find_module(spec) != FAKE_MODULE]
     return check_yuanrong_backend(replace(context, specs=ranks))
 

@@ -20,7 +20,7 @@ TIMEOUT_S = 30.0
 
 
 def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec) -> Iterator[CheckSpec]:
-    """`canary`: it has the address of the rank."""
+    """Build the checks of a rank's responses. `canary`: it has the address of the rank."""
     prompts = canary.get_params(PromptParams)
     name = prompts["group"]
     group = cluster.groups[name]
@@ -64,5 +64,5 @@ def _list_other_replicas(cluster: Cluster, name: str) -> tuple[str, ...]:
 
 @derive_once
 def _index_servers(group: Group, name: str) -> dict[str, str]:
-    """The node of each."""
+    """Return the node of each server."""
     return {server.name: server.node for server in layout.list_group_servers(name, group)}

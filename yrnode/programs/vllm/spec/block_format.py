@@ -38,7 +38,10 @@ _PAIRING_SETTINGS = (
 
 
 def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
-    """Empty if no rank reads or writes blocks. Nodes with equal settings count once, so their number is harmless."""
+    """Return the settings that determine the group's blocks.
+
+    It is empty if no rank reads or writes any. Nodes with equal settings count once, so their number is harmless.
+    """
     servers = (server for server in layout.list_distinct_servers(group) if _may_use_store(cluster, group, server))
     return _merge_nodes([_select_settings(cluster, group, server, {}) for server in servers])
 
@@ -53,7 +56,10 @@ def compute_flag_format(flags: Mapping[str, Any]) -> BlockFormat:
 
 
 def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
-    """The same for the blocks that go from prefill to decode. Another vLLM may also have another protocol."""
+    """Return the settings that determine the blocks that go from prefill to decode.
+
+    Another vLLM may also have another protocol.
+    """
     nodes = []
     for server in layout.list_distinct_servers(group):
         flags, transfer = _read_flags(group, server)
@@ -66,7 +72,10 @@ def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
 
 
 def select_pairing(transfer_format: BlockFormat) -> BlockFormat:
-    """Prefill and decode differ in most other settings by design."""
+    """Select the settings on which prefill and decode must agree.
+
+    Prefill and decode differ in most other settings by design.
+    """
     return {name: values for name, values in transfer_format.items() if name.partition(".")[0] in _PAIRING_SETTINGS}
 
 
@@ -143,7 +152,10 @@ def _list_store_settings(transfer: object) -> Iterator[Mapping[str, Any]]:
 
 
 def _remove_negation(flag: str) -> str:
-    """vLLM switches `enable-…` off with `no-enable-…`, and since 0.35 also with `disable-…`."""
+    """Return the flag's positive form.
+
+    vLLM switches `enable-…` off with `no-enable-…`, and since 0.35 also with `disable-…`.
+    """
     return re.sub(r"^disable-", "enable-", flag.removeprefix("no-"))
 
 

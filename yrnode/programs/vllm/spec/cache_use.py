@@ -13,7 +13,7 @@ KV_TRANSFER_FLAG = "--kv-transfer-config"
 
 
 def list_rank_connectors(argv: Sequence[str]) -> list[Connector]:
-    """Those of the rank with this command line, whether it has JSON or dotted flags."""
+    """List the connectors of the rank with this command line, whether it has JSON or dotted flags."""
     config = parse_command_line(argv).get(KV_TRANSFER_KEY, False)
     # A flag without a value is true. vLLM reports what is wrong with it, as with invalid JSON.
     return [] if isinstance(config, bool) else list(list_connectors(config))
@@ -36,7 +36,7 @@ def has_store(argv: Sequence[str]) -> bool:
 
 
 def list_features(argv: Sequence[str]) -> list[Feature]:
-    """Those that the rank with this command line may have."""
+    """List the features that the rank with this command line may have."""
     is_enabled = {
         Feature.CACHE: has_store(argv),
         Feature.TRANSFER: any(map(_may_copy_blocks, list_rank_connectors(argv))),
@@ -46,7 +46,10 @@ def list_features(argv: Sequence[str]) -> list[Feature]:
 
 
 def _may_copy_blocks(connector: Connector) -> bool:
-    """With the handshake, decode fetches the blocks, and only it sees the result."""
+    """Whether the rank may copy blocks through this connector.
+
+    With the handshake, decode fetches the blocks, and only it sees the result.
+    """
     if connector.kind is ConnectorKind.HANDSHAKE:
         return connector.role != "kv_producer"
     return connector.kind in (ConnectorKind.TRANSFER, ConnectorKind.UNKNOWN)

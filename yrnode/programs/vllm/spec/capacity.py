@@ -65,6 +65,9 @@ def _read_max_sequences(flags: dict[str, Any]) -> int:
 
 
 def _schedules_by_arrival(flags: dict[str, Any]) -> bool:
-    """The file of `--config` may have a policy, unless a flag overrides it."""
+    """Whether the rank schedules requests in the order of their arrival.
+
+    The file of `--config` may have a policy, unless a flag overrides it.
+    """
     default = None if "config" in flags else _ARRIVAL_ORDER
     return bool(flags.get("scheduling-policy", default) == _ARRIVAL_ORDER)

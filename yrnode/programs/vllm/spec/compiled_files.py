@@ -72,7 +72,7 @@ def prepare_compile_dir(spec: ComponentSpec, recompile: bool = False) -> dict[st
 
 
 def choose_compile_variables(spec: ComponentSpec) -> dict[str, str]:
-    """The variables that a start would get now. Creates nothing."""
+    """Return the variables that a start would get now. Creates nothing."""
     top = spec.compile_dir
     if top is None:
         return {}
@@ -83,7 +83,10 @@ def choose_compile_variables(spec: ComponentSpec) -> dict[str, str]:
 
 
 def keep_compile_dir(spec: ComponentSpec) -> None:
-    """The rank's group serves. If it has started with an empty directory, its later starts use that too."""
+    """Keep the directory of a rank whose group serves.
+
+    If it has started with an empty directory, its later starts use that too.
+    """
     if spec.compile_dir is None:
         return
     kept = None
@@ -100,7 +103,7 @@ def _name_directory(spec: ComponentSpec, top: Path) -> Path:
 
 
 def _choose_directory(spec: ComponentSpec, top: Path) -> Path:
-    """The directory of the installed version. OSError if it is unusable."""
+    """Return the directory of the installed version. OSError if it is unusable."""
     if problem := find_unusable(top, spec, MIN_FREE_BYTES // 10):
         raise OSError(problem)
     with use_rights_of(spec.account):
@@ -112,7 +115,10 @@ def _choose_directory(spec: ComponentSpec, top: Path) -> Path:
 
 
 def _get_own_directories(spec: ComponentSpec, directory: Path) -> OwnDirectories:
-    """The name differs between clusters that share a mount, and changes when the user chooses other directories."""
+    """Return the rank's own directories.
+
+    The name differs between clusters that share a mount, and changes when the user chooses other directories.
+    """
     chosen = [spec.env.get(name) for names in VARIABLES.values() for name in names]
     digest = hashlib.sha256(ascii((spec.url, chosen)).encode()).hexdigest()[:8]
     return OwnDirectories(directory / f"{spec.working_dir.name}-{digest}")
@@ -194,7 +200,10 @@ def _is_shared(path: Path, *, may_be_sticky: bool) -> bool:
 
 
 def list_package_dirs(spec: ComponentSpec) -> list[Path]:
-    """Where the program probably finds its packages. The Python of a virtual environment is a link out of it."""
+    """Return where the program probably finds its packages.
+
+    The Python of a virtual environment is a link out of it.
+    """
     # A wrapper such as numactl may precede it.
     words = (word for word in spec.program if "=" not in word and Path(word).name.startswith(("python", "vllm")))
     word = next(words, spec.argv[0])
@@ -210,7 +219,10 @@ def _find_metadata(package: str, package_dirs: Sequence[Path]) -> Path | None:
 
 
 def _name_version(package_dirs: Sequence[Path]) -> str:
-    """Behind a wrapper script all versions share one directory, as they do without yrnode."""
+    """Name the directory of the installed versions.
+
+    Behind a wrapper script all versions share one directory, as they do without yrnode.
+    """
     found = [_find_metadata(package, package_dirs) for package in _PACKAGES]
     return _REJECTED_BY_CANN.sub(".", "_".join(path.stem for path in found if path)) if found[0] else "vllm-unknown"
 
@@ -226,12 +238,15 @@ def _lacks_bytecode(package_dirs: Sequence[Path]) -> bool:
 
 
 def _get_mark(directory: Path) -> Path:
-    """Shows that yrnode manages the directory. It contains the name, so that an operator's copy is never removed."""
+    """Return the file that shows that yrnode manages the directory.
+
+    It contains the name, so that an operator's copy is never removed.
+    """
     return directory / f".yrnode-{directory.name}"
 
 
 def _list_old_versions(spec: ComponentSpec, present: Path) -> list[Path]:
-    """All but those that were started last."""
+    """List the directories of all versions but those that were started last."""
     with use_rights_of(spec.account):
         own = {path for path in present.parent.glob("vllm-*") if _get_mark(path).exists()}
         others = sorted(own - {present}, key=lambda path: -path.lstat().st_mtime)

@@ -25,7 +25,10 @@ _LAYERWISE = "use_layerwise"
 
 
 def build_client_variables(host: Host, server: Server, rank: str) -> dict[str, str]:
-    """Depending on its version, vLLM Ascend reads DS_WORKER_ADDR or the file that YR_CONFIG_PATH names."""
+    """Build the variables of the datasystem's client.
+
+    Depending on its version, vLLM Ascend reads DS_WORKER_ADDR or the file that YR_CONFIG_PATH names.
+    """
     if _find_store(host, server) is None:
         return {}
     # Only with this key does a change of Remote H2D need a rollout of the group.
@@ -51,7 +54,7 @@ def add_copied_client(host: Host, env: dict[str, str]) -> dict[str, str]:
 
 
 def build_client_files(host: Host, server: Server, rank: str, env: Mapping[str, str]) -> dict[Path, str]:
-    """The configuration file, with the values of the rank's variables, which the cluster file may override."""
+    """Return the configuration file, with the values of the rank's variables, which the cluster file may override."""
     store = _find_store(host, server)
     if store is None:
         return {}

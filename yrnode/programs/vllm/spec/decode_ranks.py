@@ -29,19 +29,19 @@ def is_prefill_group(group: Group) -> bool:
 
 
 def list_prefill_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
-    """The groups that compute the prompts of a decode group."""
+    """Return the groups that compute the prompts of a decode group."""
     is_routed = cluster.router is not None and name in cluster.router.decode_groups
     return list_peers(cluster, name) if is_routed or is_decode_group(cluster.groups[name]) else ()
 
 
 def list_decode_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
-    """The groups that fetch the blocks of a prefill group."""
+    """Return the groups that fetch the blocks of a prefill group."""
     is_routed = cluster.router is not None and name in cluster.router.prefill_groups
     return list_peers(cluster, name) if is_routed or cluster.groups[name].role == "producer" else ()
 
 
 def list_handshake_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
-    """The prefill groups through which a decode group is tested: the connectors of both have the handshake."""
+    """Return the prefill groups through which a decode group is tested: the connectors of both have the handshake."""
     if not is_decode_group(cluster.groups[name]) or not _has_handshake(cluster.groups[name]):
         return ()
     return _select_handshake_prefills(cluster, list_peers(cluster, name))
@@ -54,20 +54,20 @@ def _select_handshake_prefills(cluster: Cluster, names: tuple[str, ...]) -> tupl
 
 
 def list_prefill_backends(cluster: Cluster, name: str) -> tuple[Backend, ...]:
-    """The servers of these groups."""
+    """Return the servers of these groups."""
     groups = list_handshake_groups(cluster, name)
     return tuple(backend for group in groups for backend in list_group_backends(cluster, group, Role.PREFILL))
 
 
 @derive_once
 def list_group_connectors(group: Group) -> tuple[Connector, ...]:
-    """Those of all its ranks."""
+    """List the connectors of all the group's ranks."""
     return tuple(connector for config in _list_configs(group) if config for connector in list_connectors(config))
 
 
 @derive_once
 def describe_unknown_prefills(cluster: Cluster, name: str) -> str:
-    """Which unknown connectors of prefill keep a decode group from being tested, or an empty string."""
+    """Return which unknown connectors of prefill keep a decode group from being tested, or an empty string."""
     if not is_decode_group(cluster.groups[name]) or list_handshake_groups(cluster, name):
         return ""
     peers = (cluster.groups[peer] for peer in list_peers(cluster, name))
@@ -80,7 +80,9 @@ def _has_handshake(group: Group) -> bool:
 
 
 def _list_configs(group: Group) -> list[dict[str, Any]]:
-    """The values of `--kv-transfer-config`: one for each node or rank with flags of its own, and one for the rest."""
+    """Return the values of `--kv-transfer-config`: one for each node or rank with flags of its own, and one for the
+    rest.
+    """
     derived = build_transfer_config(group, None, 0)
     places = {
         (s.node if s.node in group.nodes else "", s.first_rank if str(s.first_rank) in group.per_rank else -1)

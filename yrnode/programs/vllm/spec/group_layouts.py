@@ -59,7 +59,10 @@ def _list_tolerant_ranks(name: str, group: Group) -> dict[str, str]:
 
 
 def _list_resources(cluster: Cluster, name: str, node: str) -> frozenset[str]:
-    """HCCL's ports are left out: each device uses the one with its own number."""
+    """Return the ports and NPUs that the group uses on the node.
+
+    HCCL's ports are left out: each device uses the one with its own number.
+    """
     ports = (port for use in list_group_port_usages(cluster, name, node) for port in range(use.first, use.last + 1))
     devices = layout.list_node_devices(cluster.groups[name], node)
     return frozenset((*(f"port {port}" for port in ports), *(f"NPU {device}" for device in devices)))

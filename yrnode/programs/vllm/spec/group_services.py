@@ -35,7 +35,7 @@ def join_group(host: Host, name: str, spec: ComponentSpec) -> ComponentSpec:
 
 
 def _describe_place(host: Host, name: str) -> layout.Server:
-    """All that the group has on this node, as if one headless server ran it."""
+    """Return all that the group has on this node, as if one headless server ran it."""
     group = host.cluster.groups[name]
     rank, part = divmod(layout.get_first_rank(group, host.node), group.nodes_per_rank)
     devices = tuple(sorted(layout.list_node_devices(group, host.node)))

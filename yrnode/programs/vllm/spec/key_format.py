@@ -31,7 +31,10 @@ def compute_key_format(cluster: Cluster, name: str, blocks: BlockFormat) -> Bloc
 
 
 def hash_rank_settings(cluster: Cluster, server: layout.Server, inherited: Mapping[str, str]) -> str:
-    """`inherited`: the node's environment, before the variables of the cluster file."""
+    """Return a digest of the rank's settings for the keys of its blocks.
+
+    `inherited`: the node's environment, before the variables of the cluster file.
+    """
     blocks = block_format.compute_rank_format(cluster, server, inherited)
     return _hash_settings(compute_key_format(cluster, server.group, blocks))
 

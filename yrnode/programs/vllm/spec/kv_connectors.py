@@ -11,8 +11,9 @@ from yrnode.config.layout import get_data_parallel_size
 def build_transfer_config(
     group: Group, peer: Group | None, rank: int, default_module: str | None = None
 ) -> dict[str, Any] | None:
-    """The value for the server whose first global rank is `rank`, or None without a connector. `peer`: the
-    group whose sizes Mooncake gets for the other role, or None if they do not matter.
+    """Return the value for the server whose first global rank is `rank`, or None without a connector.
+
+    `peer`: the group whose sizes Mooncake gets for the other role, or None if they do not matter.
 
     Two connectors are nested in a MultiConnector, which queries them in this order: first the blocks that prefill
     transfers, then the external cache.

@@ -30,7 +30,10 @@ def _has_only_nixl_timeout(spec: ComponentSpec) -> bool:
 
 
 def reject_service_link(host: Host, group: str, env: Mapping[str, str]) -> None:
-    """UsageError if a rank's VLLM_PORT is not a number: vLLM would exit. Kubernetes sets one for a service `vllm`."""
+    """Raise UsageError if a rank's VLLM_PORT is not a number: vLLM would exit.
+
+    Kubernetes sets one for a service `vllm`.
+    """
     value = env.get(_VLLM_PORT)
     if value is None or value.isdecimal():
         return

@@ -15,7 +15,9 @@ INTERFACES = (GLOO, "TP_SOCKET_IFNAME", "HCCL_SOCKET_IFNAME")
 
 
 def build_network_variables(host: Host, group: str) -> dict[str, str]:
-    """For the ranks of the group on this node. By default, each library guesses the address of the host.
+    """Build the network variables for the group's ranks on this node.
+
+    By default, each library guesses the address of the host.
 
     With a loopback address, HCCL gets no variables, because such a host has no NPUs. Another address may also
     belong to the loopback interface, as with some routers: then the interface to other nodes is not known.

@@ -42,8 +42,9 @@ def _derive_balancing(server: Server, group: Group) -> dict[str, Any]:
 
 
 def list_engine_ranks(server: Server, group: Group) -> tuple[int, ...]:
-    """The ranks that requests must name: all of the group for the head of headless servers, else the server's own.
-    Empty if its API server has only one engine."""
+    """Return the ranks that requests must name: all of the group for the head of headless servers, else the server's
+    own. Empty if its API server has only one engine.
+    """
     size = layout.get_data_parallel_size(group)
     if (size if group.mode == "headless" else server.rank_count) == 1:
         return ()

@@ -27,7 +27,7 @@ def build_package_files(source: ModuleType, name: str, plugin_module: str | None
 
 
 def allows_plugin(name: str, env: Mapping[str, str]) -> bool:
-    """If `VLLM_PLUGINS` is set, vLLM loads only the plug-ins that it names."""
+    """Whether vLLM may load the plug-in. If `VLLM_PLUGINS` is set, vLLM loads only the plug-ins that it names."""
     return name in env.get("VLLM_PLUGINS", name).split(",")
 
 
@@ -46,7 +46,7 @@ def write_rank_file(path: Path, text: str = "") -> None:
 
 
 def read_rank_file(path: Path, max_bytes: int = _MAX_FILE_BYTES) -> bytes | None:
-    """The rank's user may have put anything there."""
+    """Read a file in the rank's directory. The rank's user may have put anything there."""
     with contextlib.suppress(OSError), open_regular(path) as file:
         return file.read(max_bytes)
     return None

@@ -152,7 +152,10 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
 def _build_earlier_commands(
     host: Host, server: Server, group: Group, program: tuple[str, ...], file_args: Mapping[str, Any] | None
 ) -> Iterator[EarlierCommand]:
-    """While a node of the group runs an earlier yrnode, all its ranks start as that one starts them."""
+    """Yield the rank's commands under earlier versions of yrnode.
+
+    While a node of the group runs an earlier yrnode, all its ranks start as that one starts them.
+    """
     for at, version in enumerate(COMMAND_CHANGES):
         earlier = replace(host, left_out=COMMAND_CHANGES[at:])
         args = _merge_arguments(earlier, server, group, file_args)
@@ -176,7 +179,7 @@ def _merge_arguments(host: Host, server: Server, group: Group, file_args: Mappin
 def _select_effective_args(
     group: Group, args: Mapping[str, Any], file_args: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """The flags that vLLM uses. `false` removes a flag, so nothing else may be derived from it."""
+    """Return the flags that vLLM uses. `false` removes a flag, so nothing else may be derived from it."""
     known = {} if file_args is None else {"served-model-name": group.model, **file_args}
     return known | {flag: value for flag, value in args.items() if value is not False}
 
@@ -193,7 +196,7 @@ def _build_server_environment(
 
 
 def build_environment(host: Host, server: Server, name: str, program: tuple[str, ...]) -> dict[str, str]:
-    """`name`: the component that runs the server's engine processes."""
+    """Build the environment of a server. `name`: the component that runs the server's engine processes."""
     group = host.cluster.groups[server.group]
     env = {
         **build_network_variables(host, server.group),
@@ -227,7 +230,7 @@ def _list_required_ports(host: Host, server: Server, group: Group, args: Mapping
 
 
 def derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
-    """The arguments that follow from the cluster file. The `args` of the group override them."""
+    """Return the arguments that follow from the cluster file. The `args` of the group override them."""
     args: dict[str, Any] = {"tensor-parallel-size": str(group.tensor_parallel)}
     args["shutdown-timeout"] = str(SHUTDOWN_TIMEOUT_S)
     if server.port is None:
@@ -344,32 +347,32 @@ def _build_checks(
 
 
 def _get_router_test_period_s(cluster: Cluster) -> float:
-    """Infinite if the test is switched off."""
+    """Return the period of the test through the router. It is infinite if the test is switched off."""
     settings = cluster.checks.get("router.completion") or CheckSettings()
     return math.inf if settings.mode == "off" else settings.period or ROUTER_TEST_PERIOD_S
 
 
 def _get_seats(args: Mapping[str, Any]) -> int:
-    """With how many running requests a rank may keep the others from admitting any."""
+    """Return with how many running requests a rank may keep the others from admitting any."""
     if _BALANCE_SCHEDULING.search(to_json(parse_flags(args).get("additional-config"))):
         return 1
     return _get_number(args, "max-num-seqs", 0) or DEFAULT_CAPACITY
 
 
 def _has_several_api_servers(server: Server, group: Group, args: Mapping[str, Any]) -> bool:
-    """Without the flag, vLLM starts one for each engine."""
+    """Whether the server has several API processes. Without the flag, vLLM starts one for each engine."""
     count = args.get("api-server-count", len(list_engine_ranks(server, group)) or 1)
     return server.port is not None and str(count) != "1"
 
 
 def create_rank_to_verify(spec: ComponentSpec) -> RankToVerify:
-    """The rank as the functional checks need it."""
+    """Return the rank as the functional checks need it."""
     server = create_server(spec.get_params("canary", PromptParams))
     return RankToVerify(spec.name, spec.group or "", server, spec.uses_external_cache, not_tested=spec.not_tested)
 
 
 def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
-    """A server on any node. Its key is empty if only that node knows it, from a script of `env_from`."""
+    """Return a server on any node. Its key is empty if only that node knows it, from a script of `env_from`."""
     group = cluster.groups[backend.group]
     rank = int(backend.rank.rpartition("/")[2])
     args = merge_rank_args(group, backend.node, rank)
@@ -380,7 +383,7 @@ def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
 
 
 def get_request_settings(host: Host, group: Group, server: Server | None = None) -> tuple[str, str]:
-    """The model's name and the API key for requests to a server of the group, by default to its head."""
+    """Return the model's name and the API key for requests to a server of the group, by default to its head."""
     node, rank = (server.node, server.first_rank) if server else (layout.get_head_node(group), 0)
     args = merge_rank_args(group, node, rank)
     args = _select_effective_args(group, args, config_file.find_file_args(args))
@@ -389,18 +392,20 @@ def get_request_settings(host: Host, group: Group, server: Server | None = None)
 
 
 def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
-    """The model's name in requests: the first served name, else the model as given. Empty if the name may be in a
-    file of `--config` that was not read. vLLM then takes its own model."""
+    """Return the model's name in requests: the first served name, else the model as given.
+
+    Empty if the name may be in a file of `--config` that was not read. vLLM then takes its own model.
+    """
     return _get_first(args.get("served-model-name") or ("" if args.get(CONFIG_FLAG) else group.model))
 
 
 def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
-    """The key that requests need, or an empty string."""
+    """Return the key that requests need, or an empty string."""
     return _get_first(args.get("api-key", env.get("VLLM_API_KEY", "")))
 
 
 def expand_api_key(args: Mapping[str, Any], env: Mapping[str, str], engine_env: Mapping[str, str]) -> str:
-    """A rank's key, also if a script of `env_from` sets it. `env`: as written in the file, with `${NAME}`."""
+    """Return a rank's key, also if a script of `env_from` sets it. `env`: as written in the file, with `${NAME}`."""
     return get_api_key(args, environment.expand_variables(env, engine_env))
 
 
@@ -414,7 +419,7 @@ def _get_first(value: Any) -> str:
 
 
 def _get_number(args: Mapping[str, Any], name: str, default: int) -> int:
-    """The value of an argument, 0 without it. `default` if it is not a number: vLLM rejects it."""
+    """Return the value of an argument, 0 without it. `default` if it is not a number: vLLM rejects it."""
     try:
         return int(str(args.get(name, 0)))
     except ValueError:

@@ -16,7 +16,7 @@ _PREFIX = "files-"
 
 
 class OwnDirectories:
-    """Those of one rank, which exist only after it has had to compile again."""
+    """The directories of one rank, which exist only after it has had to compile again."""
 
     def __init__(self, top: Path) -> None:
         self._top = top

@@ -89,7 +89,10 @@ def _count_deaths(proving: Path, died: Path, fault: Cause | None) -> int:
 
 
 def _stays_off(directory: Path, fault: Cause | None) -> bool:
-    """It stays off for the starts of a day after it has ended a server. Every other failure is tested again."""
+    """Whether resumption stays off, as it does for the starts of a day after it has ended a server.
+
+    Every other failure is tested again.
+    """
     off = directory / switch.OFF_FILE
     deaths = _count_deaths(directory / PROVING_FILE, directory / DIED_FILE, fault)
     if deaths >= MAX_DEATHS or (fault and PACKAGE in fault.detail):

@@ -24,7 +24,10 @@ def is_turned_on(cluster: Cluster, server: Server, env: Mapping[str, str]) -> bo
 
 
 def needs_middleware(cluster: Cluster, group: str) -> bool:
-    """Prefill and decode need it for the handoff, or behind a proxy against wrong responses."""
+    """Whether the group is prefill or decode.
+
+    These need it for the handoff, or behind a proxy against wrong responses.
+    """
     router = cluster.router
     return router is not None and group in (*router.prefill_groups, *router.decode_groups)
 
@@ -38,5 +41,8 @@ def parse_value(env: Mapping[str, str]) -> int | None:
 
 
 def turn_off(env: Mapping[str, str]) -> dict[str, str]:
-    """An unset variable stays so: that means off, and vLLM 0.18 can be set to reject variables that it lacks."""
+    """Return the variables with the Rust frontend turned off.
+
+    An unset variable stays so: that means off, and vLLM 0.18 can be set to reject variables that it lacks.
+    """
     return {**env, VARIABLE: OFF} if VARIABLE in env else dict(env)

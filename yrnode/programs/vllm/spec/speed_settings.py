@@ -22,7 +22,7 @@ _FLAGS = """
 
 @derive_once
 def describe_speed_settings(cluster: Cluster) -> dict[str, dict[str, str]]:
-    """By group and server with a port: a text that is equal for servers that should respond alike."""
+    """Return by group and server with a port a text that is equal for servers that should respond alike."""
     return {
         name: {server.name: _describe(server, group) for server in list_group_servers(name, group) if server.port}
         for name, group in cluster.groups.items()

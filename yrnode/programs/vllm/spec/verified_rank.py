@@ -16,7 +16,10 @@ from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank
 
 
 def describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankToVerify:
-    """A server of a headless group is tested by its first engine: the head's load balancer might choose any node."""
+    """Describe the rank for its verification.
+
+    A server of a headless group is tested by its first engine: the head's load balancer might choose any node.
+    """
     rank = replace(create_rank_to_verify(spec), has_own_keys=has_own_keys(spec))
     if engines := spec.get_params("canary", PromptParams).get("ranks"):
         rank = replace(rank, server=replace(rank.server, rank=engines[0]))
@@ -25,7 +28,7 @@ def describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankToVerify:
 
 
 def describe_block_sharing(cluster: Cluster, name: str) -> BlockSharing:
-    """`cluster`: of the revision that the group runs."""
+    """Describe with which groups this one shares blocks. `cluster`: of the revision that the group runs."""
     group = cluster.groups[name]
     readers = [connector for connector in list_group_connectors(group) if connector.reads_cache]
     if not any(connector.kind is ConnectorKind.STORE for connector in readers):

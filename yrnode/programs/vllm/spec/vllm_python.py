@@ -35,7 +35,7 @@ def find_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
 
 
 def find_standby_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
-    """Like `find_python`, but rejects options in the script's first line, which a standby would lack."""
+    """Return the result of `find_python`, but reject options in the script's first line, which a standby would lack."""
     with use_rights_of(spec.account):
         python, module, script = find_python(spec)
         if script:
@@ -46,7 +46,7 @@ def find_standby_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]
 
 
 def group_by_installation(ranks: Iterable[ComponentSpec]) -> list[list[ComponentSpec]]:
-    """Ranks in one list import the same code: they have the same program, user and search paths."""
+    """Group the ranks that import the same code: they have the same program, user and search paths."""
     groups: dict[object, list[ComponentSpec]] = {}
     for rank in ranks:
         variables = frozenset(item for item in rank.env.items() if _IMPORT_VARIABLE.fullmatch(item[0]))
@@ -55,7 +55,7 @@ def group_by_installation(ranks: Iterable[ComponentSpec]) -> list[list[Component
 
 
 def find_module(spec: ComponentSpec) -> str:
-    """VLLM_MODULE, FAKE_MODULE, or an empty string for any other program."""
+    """Return VLLM_MODULE, FAKE_MODULE, or an empty string for any other program."""
     try:
         return find_python(spec)[1]
     except (UnknownProgram, OSError):
@@ -63,7 +63,10 @@ def find_module(spec: ComponentSpec) -> str:
 
 
 def read_installed_sources(program: str, env: Mapping[str, str], file: str) -> list[str]:
-    """A file of each vLLM in the environment of its script. Empty for a wrapper, or another vLLM in PYTHONPATH."""
+    """Return a file of each vLLM in the environment of its script.
+
+    Empty for a wrapper, or another vLLM in PYTHONPATH.
+    """
     paths = (Path(path) for path in env.get("PYTHONPATH", "").split(":") if path)
     try:
         script = Path(program).resolve()
@@ -78,7 +81,10 @@ def read_installed_sources(program: str, env: Mapping[str, str], file: str) -> l
 
 
 def _find_source_root(record: Path) -> Path:
-    """The official images install vLLM as an editable package, whose files stay in its checkout."""
+    """Return the directory with the package's source.
+
+    The official images install vLLM as an editable package, whose files stay in its checkout.
+    """
     origin = json.loads(read_text(record / "direct_url.json") or "{}")
     is_editable = origin.get("dir_info", {}).get("editable")
     return Path(unquote(urlsplit(origin.get("url", "")).path)) if is_editable else record.parent

@@ -32,7 +32,7 @@ def prepare_stack_dumps(spec: ComponentSpec) -> tuple[str, ...]:
 
 
 def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
-    """The arguments that a start would get now."""
+    """Return the arguments that a start would get now."""
     if spec.stack_dir is None or not _has_watchdog(spec):
         return ()
     # The dump exists before a second canary is missed, which is the earliest that a running engine counts as hung.
@@ -42,6 +42,9 @@ def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
 
 
 def _has_watchdog(spec: ComponentSpec) -> bool:
-    """False if in doubt, as for a wrapper script, or another vLLM in PYTHONPATH."""
+    """Whether the installed vLLM has the flag.
+
+    It is false if in doubt, as for a wrapper script, or another vLLM in PYTHONPATH.
+    """
     sources = read_installed_sources(spec.argv[0], spec.env, "vllm/engine/arg_utils.py")
     return bool(sources) and all(f'"{FLAG}"' in source for source in sources)
