@@ -14,7 +14,7 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.node.incidents.feature_watch import FeatureWatch
 from yrnode.programs.base.preflight.finding import PreflightContext
-from yrnode.programs.vllm.preflight.block_keys import check_block_keys
+from yrnode.programs.vllm.preflight.kv_settings import check_block_keys
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 
 RANK = "rank/a/0"

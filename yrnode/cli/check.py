@@ -15,13 +15,16 @@ from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, add_trial_option, open_hosts, read_supplies
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result
+from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
-from yrnode.config.roles import build_roles
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.explain.availability.single_points import find_single_points
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.layout import name_service
+from yrnode.model.roles import Roles
 from yrnode.model.text import sanitize_text
 from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.programs import host_checks as preflight
@@ -143,9 +146,19 @@ def _share_one_output() -> bool:
         return False
 
 
+def _build_roles(cluster: Cluster) -> Roles:
+    return Roles(
+        nodes=tuple(cluster.nodes),
+        etcd=layout.list_etcd_nodes(cluster),
+        router=build_router_layout(cluster),
+        groups={name: layout.list_group_nodes(group) for name, group in cluster.groups.items()},
+        services={name_service(key): service.nodes for key, service in cluster.services.items() if service.needed_by},
+    )
+
+
 def _check_single_points(cluster: Cluster) -> list[Finding]:
     name = "single point of failure"
-    roles = build_roles(cluster)
+    roles = _build_roles(cluster)
     if not cluster.datasystem.breaker.enabled:
         formats = {key: compute_block_format(cluster, group) for key, group in cluster.groups.items()}
         users = tuple(key for key, blocks in formats.items() if stores_in_workers(cluster, blocks))

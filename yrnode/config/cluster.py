@@ -35,7 +35,7 @@ from yrnode.model.revision import Effect
 from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
 CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
-"""Only the form. The programs know which checks exist."""
+"""The form of a check's name. The programs know which checks exist."""
 _CheckName = Annotated[str, Field(pattern=CHECK_PATTERN)]
 SSH_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9_.@:/-]*$"
 NIC_PATTERN = r"^[^\s/:]{1,15}$"

@@ -36,7 +36,7 @@ _NAMES = {
         LMCacheAscendConnector LMCacheConnectorV1 LMCacheMPConnector FlexKVConnectorV1 HF3FSKVConnector
         UMBPStoreConnector ExampleConnector ExampleHiddenStatesConnector DecodeBenchConnector""",
 }
-"""Those of vLLM and vllm-ascend 0.18 to 0.35, and our own."""
+"""The connectors of vLLM and vllm-ascend 0.18 to 0.35, and our own."""
 KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
 _MOONCAKE_V2 = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
 """With `use_layerwise`, prefill pushes the blocks."""

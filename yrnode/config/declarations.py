@@ -34,7 +34,7 @@ class Declaration:
     additions: tuple[AddedIn, ...]
     effect: Effect | None
     model: type[Model] | None
-    """Of the mapping below the key, or of each of those that it has by name."""
+    """The model of the mapping below the key, or of each of those that it has by name."""
 
 
 class Key(NamedTuple):

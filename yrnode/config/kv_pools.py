@@ -51,7 +51,7 @@ class PoolFile:
 
     master: Endpoint | None = None
     http: Endpoint | None = None
-    """That of the MetaService."""
+    """The HTTP endpoint of the MetaService."""
     lends_memory: bool = True
 
 

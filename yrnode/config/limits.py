@@ -11,7 +11,7 @@ MAX_VALUES = 50_000
 """The YAML parser needs about 5 s for them."""
 MAX_DEPTH = 40
 MAX_TEXT_LENGTH = 16 * 1024**2
-"""Of all keys and values, with each alias replaced."""
+"""The total length of all keys and values, with each alias replaced."""
 MAX_DIGITS = 300
 """A longer number cannot be converted to a float."""
 
@@ -23,16 +23,17 @@ MAX_GROUPS = 2_000
 MAX_SERVICES = 2_000
 MAX_ROUTERS = 256
 MAX_NODE_DEVICES = 1_024
-"""Also of one rank. Each rank has at least one NPU, so the limits for NPUs are those for ranks too."""
+"""The most NPUs of one node, and so of one rank. Each rank has at least one NPU, so the limits for NPUs are those for
+ranks too."""
 MAX_DEVICES = 100_000
 
 MAX_COMMAND_LENGTH = 2 * 1024**2
-"""Of the flags and variables of one process. Linux usually starts no program with more."""
+"""The total length of one process's flags and variables. Linux usually starts no program with more."""
 MAX_COMMANDS_LENGTH = 128 * 1024**2
 """The same for all processes together."""
 
 MAX_PROBLEMS = 100
-"""That are reported at once. Each may compare a name with all known ones."""
+"""How many problems are reported at once. Each may compare a name with all known ones."""
 
 
 class AboveLimit(UsageError):

@@ -31,7 +31,7 @@ from yrnode.model.versions import (
 )
 
 _FIRST_MAX_BYTES = 255 * 1024
-"""Of a text in JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
+"""The largest text, encoded as JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
 _FIRST_MAX_VALUES = 20_000
 _DAYS = re.compile("[0-9 ][dD]")
 

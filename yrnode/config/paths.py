@@ -15,7 +15,8 @@ DEFAULT_RUN_DIR = Path("/run/yrnode")
 CONTROL_SOCKET = "yrnode.sock"
 """The control socket's name in run_dir."""
 INSTALL_DIR = Path("/usr/lib/yrnode")
-"""Of the packages and of `yrnode deploy`. Each version has a directory in `venvs`, and `venv` links to one."""
+"""Where the packages and `yrnode deploy` install yrnode. Each version has a directory in `venvs`, and `venv` links to
+one."""
 VERSION_LINK = INSTALL_DIR / "venv"
 INSTALLED_COMMAND = VERSION_LINK / "bin/yrnode"
 COMMAND_SCRIPT = INSTALL_DIR / "in-container"

@@ -73,6 +73,6 @@ def read_wrapper(word: str) -> str:
 
 
 def name_etcdctl() -> str:
-    """Return how advice names etcdctl: by its name, or by the path of the best one if a shell would take the wheel's."""
+    """Return etcdctl's name for advice, or the path of the best one if a shell would take the wheel's."""
     first = shutil.which("etcdctl")
     return list_programs("etcdctl")[0] if first and is_from_etcd_wheel(first) else "etcdctl"

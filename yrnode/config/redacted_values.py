@@ -14,7 +14,7 @@ from yrnode.model.secrets import REDACTED
 
 _SEPARATE = re.compile(r"(?<![\w*])\*{3}(?![\w*])")
 _WHOLE_VALUE = re.compile(r'^(?:[\w.-]+=)?\*{3}$|"\s*:\s*"\*{3}"')
-"""Of the key itself, of the flag or variable that its text sets, or of a key in JSON."""
+"""Matches `***` as the value of the key, of the flag or variable that its text sets, or of a key in JSON."""
 _PROBE = "yrnodeprobe"
 
 

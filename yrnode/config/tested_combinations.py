@@ -88,7 +88,7 @@ class Gap:
 
     combination: Combination
     traits: tuple[Trait, ...] = ()
-    """Without these, it would be in the table."""
+    """The traits without which it would be in the table."""
     releases: tuple[str, ...] = ()
     """The tested ones, if its own is not among them."""
 

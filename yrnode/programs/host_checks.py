@@ -12,7 +12,6 @@ from yrnode.programs.base.preflight import (
     directories,
     file_systems,
     network,
-    oom_killer,
     peer_api,
     ports,
     programs,
@@ -45,6 +44,17 @@ def _check_programs(context: PreflightContext) -> list[Finding]:
     return programs.check_programs(list_executables(context.host))
 
 
+def check_group_kill(context: PreflightContext) -> list[Finding]:
+    """Warn if an out-of-memory kill ends the whole container.
+
+    Only in a container does the topmost visible control group have this file.
+    """
+    if context.read_host_file("/sys/fs/cgroup/memory.oom.group").strip() != "1":
+        return []
+    message = "an out-of-memory kill affects all processes of this container, including yrnode"
+    return [Finding.warning("OOM killer", message, "memory.oom.group 0", "set singleProcessOOMKill of the kubelet")]
+
+
 GENERAL_CHECKS: dict[Stage, Checks] = {
     Stage.START: {
         programs.NAME: _check_programs,
@@ -56,7 +66,7 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
         "clock": clock_sync.check_clock_sync,
     },
     Stage.QUICK: {
-        "OOM killer": oom_killer.check_group_kill,
+        "OOM killer": check_group_kill,
         ports.RANGE: ports.check_port_range,
         "network": network.check_network,
         peer_api.NAME: peer_api.check_peer_api,

@@ -89,7 +89,7 @@ def _is_literal_secret(value: str) -> bool:
 
 
 def list_file_secrets(data: Any, file: str) -> list[str]:
-    """Return the secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
+    """List the secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
     data = omit_file_names(_restore_numbers(data))
     etcd = data.get("etcd") if isinstance(data, dict) else None
     if not isinstance(etcd, dict):

@@ -11,4 +11,4 @@ from yrnode.programs.router.program import PROGRAM as ROUTER
 from yrnode.programs.vllm.program import PROGRAM as VLLM
 
 PROGRAMS: dict[str, Program] = {program.kind: program for program in (ETCD, DATASYSTEM, COMMAND, VLLM, ROUTER, RELAY)}
-"""By kind of component, in the order in which they start."""
+"""The programs by kind of component, in the order in which they start."""

@@ -25,7 +25,7 @@ class RevisionSettings:
 
     by_target: Mapping[str, TargetSettings]
     scripts: Settings
-    """Those of `env_from`, which several targets share."""
+    """The settings of `env_from`, which several targets share."""
 
     def compute_digests(self) -> dict[str, str]:
         """Return a digest of the settings of each target that runs in this revision."""

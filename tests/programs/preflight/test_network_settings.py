@@ -11,8 +11,9 @@ from tests.programs.preflight.contexts import CLUSTER, create_context, list_seve
 from yrnode.config import local_node
 from yrnode.process import stalled_connections
 from yrnode.programs.base.checks import address
-from yrnode.programs.base.preflight import network, oom_killer
+from yrnode.programs.base.preflight import network
 from yrnode.programs.datasystem import preflight_worker
+from yrnode.programs.host_checks import check_group_kill
 from yrnode.programs.vllm.preflight import rank_network
 
 TWO_NODES = CLUSTER.replace("{address: 127.0.0.1}", "{address: 192.0.2.1}, n1: {address: 192.0.2.2}")
@@ -57,7 +58,7 @@ def test_the_address_must_be_here_and_nowhere_else(
 def test_a_container_that_is_killed_as_a_whole_is_reported(tmp_path: Path, value: str, severities: list[str]) -> None:
     (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
     (tmp_path / "sys/fs/cgroup/memory.oom.group").write_text(f"{value}\n")
-    assert list_severities(oom_killer.check_group_kill(create_context(tmp_path, root=tmp_path))) == severities
+    assert list_severities(check_group_kill(create_context(tmp_path, root=tmp_path))) == severities
 
 
 @pytest.mark.parametrize(("own_directory", "node"), [("", "n0"), (", state_dir: ./n1", "n1")])

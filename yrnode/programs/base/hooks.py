@@ -45,7 +45,7 @@ class HookContext:
 
     node_state: NodeAccess
     cluster: Cluster
-    """For the keys that no rollout changes."""
+    """The cluster, to be read only for the keys that no rollout changes."""
     node: str
     owner: InstanceOwner
     events: EventLog
@@ -60,7 +60,7 @@ class StartCondition:
     find_blocker: Callable[[], Awaitable[Cause | None]]
     """Repeated until it returns None, or a configuration error."""
     max_delay_s: float = 1.0
-    """Between two attempts."""
+    """The longest pause between two attempts."""
 
 
 class LifecycleHooks:

@@ -30,7 +30,7 @@ class UnexpectedExit:
     lines: list[str]
     """The end of its output."""
     pid: int | None = None
-    """Of its main process."""
+    """The ID of its main process."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +41,7 @@ class CheckDescription:
     create: Callable[[CheckSpec, CheckContext], Check]
     """Usually the class of the check."""
     passes_if: str
-    """For the generated documentation."""
+    """The condition for a pass, as the generated documentation shows it."""
     added_in: str = FIRST_VERSION
     """The first version of yrnode that accepts its name in the cluster file."""
     sends_requests: bool = False
@@ -60,7 +60,7 @@ class Program:
     """A program that yrnode runs. Each folder of `programs/` defines one in its `program.py`."""
 
     kind: str
-    """Of its components. Also the first part of their keys under `checks` in the cluster file."""
+    """The kind of its components. Also the first part of their keys under `checks` in the cluster file."""
     build_specs: Callable[[Host], list[ComponentSpec]]
     """Its components on one node."""
     rollout: RolloutRules
@@ -78,12 +78,12 @@ class Program:
     list_executables: Callable[[Host], list[Executable]] = lambda _: []
     """What must be installed on a node."""
     list_host_checks: Callable[[Stage], Checks] = lambda _: {}
-    """Also called when the daemon starts, so the modules of slow checks are imported only for their stage."""
+    """Lists its host checks. A starting daemon calls it too, so slow checks are imported only for their stage."""
     describe_ignored_variables: Callable[[Host, Collection[ComponentSpec]], list[str]] = lambda *_: []
     """Notes of `yrnode check`. They show only names, because a value may be a secret."""
     collect_facts: Callable[[PreflightContext], dict[str, str]] = lambda _: {}
     """What must be the same on all nodes and is not in the cluster file."""
     create_hooks: Callable[[str, HookContext], LifecycleHooks] = LifecycleHooks
-    """For the component of this name."""
+    """Creates the hooks for the component of this name."""
     find_leftovers: Callable[[InventoryScope], Iterable[Leftover]] = lambda _: ()
     """Other than the processes, shared memory and `stale_paths` of its instances."""

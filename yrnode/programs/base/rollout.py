@@ -13,7 +13,7 @@ from yrnode.model.rollout_target import RolloutTarget
 from yrnode.model.spec import ComponentSpec
 
 Settings = Mapping[str, Any]
-"""By key of the cluster file, or by the name of a derived value."""
+"""Values by key of the cluster file, or by the name of a derived value."""
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,9 @@ class RolloutRules:
 
     describe_targets: Callable[[Cluster, tuple[str, ...]], dict[str, TargetSettings]]
     build_layouts: Callable[[Cluster, tuple[str, ...]], dict[str, GroupLayout]] = lambda *_: {}
-    """For its groups, without digests and coupled groups."""
+    """Builds the layouts of its groups, without digests and coupled groups."""
     check_flags: Callable[[ComponentSpec, ComponentSpec | None], FlagCheck] | None = None
     """Lets the program parse a new command line. It also gets a running member of the group. Blocks."""
     copy_settings: Callable[[Cluster, Cluster], Cluster] | None = None
-    """From the first revision into the second. Only for a program that also runs on nodes that its revision lacks."""
+    """Copies its settings from the first revision into the second. Only for a program that also runs on nodes that
+    its revision lacks."""

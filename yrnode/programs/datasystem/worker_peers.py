@@ -18,7 +18,7 @@ from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 
 MAX_PEERS = 8
-"""For each probe, so that the load does not grow with the square of the number of nodes."""
+"""The most peers in one probe, so that the load does not grow with the square of the number of nodes."""
 
 
 class WorkerPeersCheck(SdkCheck):

@@ -55,7 +55,7 @@ MIN_DELAY_S = 0.5
 MAX_DELAY_S = 5.0
 MAX_RUNNING_DELAY_S = 2.0
 HANDOVER_S = 15.0
-"""For a former member to stop by itself. A leader then hands over its role, which avoids an election."""
+"""The time for a former member to stop by itself. A leader then hands over its role, which avoids an election."""
 MAX_CHANGES = 20
 """Changes of the membership during one start. If other nodes undo them again and again, an operator has to help."""
 LOCAL_TIMEOUT_S = 2.0

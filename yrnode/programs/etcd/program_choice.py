@@ -25,7 +25,7 @@ from yrnode.programs.etcd.preflight_version import VERSION_LINE, build_platform_
 VERSION_TIMEOUT_S = 15.0
 """Generous, because a program that is only slow after a boot must not lose its place to a worse one."""
 _known_versions: dict[tuple[str, int, int], str] = {}
-"""By the path of a program, its inode and the time of its last change."""
+"""etcd's versions, by the path of a program, its inode and the time of its last change."""
 
 
 class Drawbacks(NamedTuple):

@@ -24,7 +24,7 @@ from yrnode.programs.router.address_files import (
 )
 
 _LOADING_WORDS = 4
-"""Of the command line, in front of keepalived's own."""
+"""How many words of the command line precede keepalived's own."""
 
 
 def _find_router(host: Host) -> Router | None:

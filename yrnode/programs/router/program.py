@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from http import HTTPStatus
 
+from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION
+from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.process_check import PROCESS
@@ -14,8 +18,12 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import engines_flag, host_checks, keepalived_spec, router_spec
 from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.rollout import ROLLOUT
-from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, OtherModelsCheck, RouterCompletionCheck
-from yrnode.programs.router.router_health import RouterHealthCheck
+from yrnode.programs.router.router_completion import (
+    PROBE_TIMEOUT_S,
+    OtherModelsCheck,
+    RouterCompletionCheck,
+    RouterContext,
+)
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
 
@@ -42,11 +50,27 @@ class _RouterHooks(LifecycleHooks):
         return replace(spec, argv=argv, env={"TMPDIR": str(spec.working_dir), **spec.env})
 
 
+class _RouterHealthCheck(HttpCheck):
+    """Requests the router's health URL.
+
+    vllm-router answers 503 when its backends do not work, and the encoder proxy when a single one does not. No
+    restart of the router repairs that.
+    """
+
+    def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
+        lacks_group = self.context.get_shared(RouterContext).lacks_group
+        if status == HTTPStatus.SERVICE_UNAVAILABLE and (subject.is_ready or lacks_group()):
+            return ok(f"{url}: HTTP {status}; it runs, but some or all of its backends do not work")
+        if status == HTTPStatus.UNAUTHORIZED and "headers" in self.params:
+            return fail(f"{url}: HTTP {status}; set router.env.OPENAI_API_KEY to a key that the router accepts")
+        return super().evaluate_status(url, status, subject)
+
+
 CHECKS = (
     PROCESS,
     CheckDescription(
         name="health",
-        create=RouterHealthCheck,
+        create=_RouterHealthCheck,
         passes_if="the router's health URL responds. Status 503 passes after startup, or while a group is not ready",
     ),
     CheckDescription(

@@ -40,7 +40,8 @@ MAX_FAILING_PERIOD_S = 30.0
 QUEUED_FACTOR = 8
 """A test that got no place is repeated so many times as often, unless it may hold a block of prefill."""
 FAILING_PERIODS = 3
-"""Between two tests that fail with prefill and decode. Each may hold a block of prefill for minutes."""
+"""How many periods pass between two tests that fail with prefill and decode. Each may hold a block of prefill for
+minutes."""
 _WORST_FIRST = (CheckStatus.FAIL, CheckStatus.UNKNOWN, CheckStatus.OK)
 
 

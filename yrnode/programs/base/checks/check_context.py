@@ -44,7 +44,7 @@ class CheckContext:
     """For how many seconds etcd has been available without interruption."""
     loop_monitor: LoopMonitor = field(default_factory=LoopMonitor)
     member_client: EtcdMemberClient | None = None
-    """Only for the checks of etcd."""
+    """The client of this node's member, only for the checks of etcd."""
     redact: Callable[[str], str] = field(default_factory=Redactor)
     shared: dict[Any, Any] = field(default_factory=dict)
     """What only the checks of one program share, by its class, or by its class and names."""
@@ -73,7 +73,7 @@ class Check(ABC):
         self.params = spec.params
         self.context = context
         self.lane = Lane()
-        """For every use of a file: probes that time out then block one thread, not one each."""
+        """The lane for every use of a file: probes that time out then block one thread, not one each."""
 
     async def run(self, subject: CheckSubject) -> CheckResult:
         """Probe the subject. A failure is unknown while the daemon's event loop is stalled."""

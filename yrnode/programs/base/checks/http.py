@@ -19,7 +19,7 @@ from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
 
 MAX_READ_BYTES = 2000
-"""Of the body of an error, whose beginning is quoted."""
+"""How much is read of an error's body, whose beginning is quoted."""
 _LOCAL_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EPERM, errno.EACCES}
 )

@@ -11,7 +11,7 @@ from yrnode.process.process_table import TICKS_PER_S, ProcessInfo
 
 WINDOW_S = 10.0
 BUSY_SHARE = 0.02
-"""Of one core."""
+"""The share of one core that counts as work."""
 REST_STEP_S = 5
 """Each change of a measurement costs a reconcile."""
 

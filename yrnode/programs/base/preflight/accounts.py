@@ -81,7 +81,7 @@ def get_user_key(spec: ComponentSpec) -> str:
 
 
 def list_required_paths(spec: ComponentSpec) -> Iterator[Path]:
-    """Return the program, its interpreter, the files that its command line names (all of a model), and a rank's NPUs."""
+    """Yield the program, its interpreter, the files on its command line (all of a model), and a rank's NPUs."""
     yield Path(spec.argv[0])
     yield Path(find_script_python(spec.argv[:1]))
     if spec.kind == SERVICE:

@@ -135,7 +135,7 @@ class DriverReadings:
     devices: list[int]
     """The numbers of the NPUs in /dev."""
     results: dict[str, CommandResult]
-    """By the command line of a tool that the host has."""
+    """The results by command line, for the tools that the host has."""
 
 
 @dataclass(frozen=True)
@@ -164,7 +164,7 @@ class PreflightContext:
 
 HostCheck = Callable[[PreflightContext], list[Finding]]
 Checks = Mapping[str, HostCheck]
-"""By the name under which a check is reported if it fails or takes too long."""
+"""Host checks, by the name under which one is reported if it fails or takes too long."""
 
 
 class Stage(Enum):

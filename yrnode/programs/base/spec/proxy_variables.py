@@ -10,7 +10,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.host import Host
 
 PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "grpc_proxy")
-"""In lower case. The same names in upper case count too."""
+"""The names in lower case. The same names in upper case count too."""
 NO_PROXY_VARIABLES = ("no_proxy", "NO_PROXY")
 
 

@@ -32,7 +32,7 @@ MEANING = "meaning"
 COLLAPSE_KINDS = 2
 """So many broken kinds are a collapse. The cache and the chat do not count, because a restart may not cure them."""
 ROUND_PAUSE_S = 2.0
-"""Between two rounds of a calibration, for each node of the group."""
+"""The pause between two rounds of a calibration, for each node of the group."""
 FIRST_ROUND_ATTEMPTS = 3
 """A rollout waits for the first round, which is repeated if a probe gets no answer."""
 

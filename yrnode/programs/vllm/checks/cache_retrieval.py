@@ -33,7 +33,7 @@ MAX_PERIOD_FACTOR = 16
 MAX_TIMEOUT_FACTOR = 8
 """Each lost prompt doubles the timeout up to this factor: a slow cache is not a dead link."""
 LONGER_TIMEOUT_FACTOR = 3
-"""For storing a prompt that has been lengthened. One that takes longer is not used."""
+"""The factor on the timeout for storing a lengthened prompt. One that takes longer is not used."""
 STORE_DELAY_S = 1.0
 """A rank writes to the external cache in the background."""
 

@@ -104,7 +104,7 @@ class EngineActivity:
     _unexplained_at: float = -math.inf
     """When the counters last rose by more than the answered tests explain."""
     _presumed_work_at: float = -math.inf
-    """That time, while it is still open whether the work was for clients."""
+    """The time of the last output, while it is still open whether the work was for clients."""
     _has_missed_alone: bool = False
     """One of the missed canaries had no request of a client in front of it."""
 

@@ -52,7 +52,7 @@ IDLE_READING_PERIOD_S = 10.0
 LATE_READING_S = 60.0
 """An overloaded API server answers late, so a reading continues beyond its probe, for up to this time."""
 WAIT_SHARE = 0.8
-"""Of the check's timeout. The rest is for its result."""
+"""The share of the check's timeout in which it waits. The rest is for its result."""
 FILES_SHARE = 0.1
 """The share of the check's timeout for the files in the rank's run directory."""
 UNREADABLE = "cannot read the server's metrics"

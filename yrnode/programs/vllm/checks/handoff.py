@@ -30,12 +30,12 @@ from yrnode.programs.vllm.spec.resumption import HANDOFF_DIED_FILE, HANDOFF_PROV
 from yrnode.util.timing import compute_backoff, run_with_timeout
 
 ATTEMPTS = 3
-"""In one round. Each has another peer if there is one."""
+"""The number of attempts in one round. Each has another peer if there is one."""
 MIN_RETRY_DELAY_S = 10.0
 MAX_RETRY_DELAY_S = 3600.0
-"""Between two rounds. A failed attempt may hold a block of prefill for minutes, or end a server."""
+"""The longest pause between two rounds. A failed attempt may hold a block of prefill for minutes, or end a server."""
 _REQUESTS_PER_ROUND = 2 * ATTEMPTS + 2
-"""With room for the pauses."""
+"""The length of a round in requests, with room for the pauses."""
 _DIED = "the previous servers have died in this test; a restart of its group repeats the test"
 
 

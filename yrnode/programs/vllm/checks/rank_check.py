@@ -33,11 +33,11 @@ class RankContext:
     """What the checks of a node's ranks know together. Each `Callable` takes the name of a group."""
 
     activities: defaultdict[str, dict[str, EngineActivity]] = field(default_factory=lambda: defaultdict(dict))
-    """By group and engine."""
+    """The activities by group and engine."""
     turns: defaultdict[str, GroupTurns] = field(default_factory=lambda: defaultdict(create_turns))
-    """By group, for the owners of its engines."""
+    """The turns of each group, which the owners of its engines share."""
     owners: dict[str, OwnRequests] = field(default_factory=dict)
-    """By the URL of each server with a single engine."""
+    """The owner of each server with a single engine, by URL."""
     answer_records: AnswerRecords = field(default_factory=AnswerRecords)
     cache_history: CacheHistory = field(default_factory=CacheHistory)
     traffic: TrafficHistory = field(default_factory=TrafficHistory)
@@ -49,15 +49,15 @@ class RankContext:
     is_held_up_by_other_node: Callable[[str], bool] = lambda _: False
     """Its ranks wait for a long load or save that advances there."""
     get_longest_stall_s: Callable[[str], float] = lambda _: 0.0
-    """From the group record."""
+    """Returns the group's longest stall, from its record."""
     list_group_urls: Callable[[str], Sequence[str]] = lambda _: ()
-    """Of its servers on all nodes."""
+    """Lists the URLs of the group's servers on all nodes."""
     list_prefill_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
-    """Those through which a rank of this decode group can be tested now."""
+    """Lists the servers through which a rank of this decode group can be tested now."""
     list_handoff_peers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
     """The ready ones of the other role with which the relay would connect it."""
     list_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
-    """Those that a router would use."""
+    """Lists the group's servers that a router would use."""
     is_group_ready: Callable[[str], bool] = lambda _: True
     """It has become ready on all nodes."""
     is_on_trial: Callable[[str], bool] = lambda _: False

@@ -12,7 +12,7 @@ from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_page
 from yrnode.util.timing import run_with_timeout
 
 _STATES = {"is_sleeping": "asleep until POST /wake_up", "is_paused": "paused until POST /resume"}
-"""By the name of the route and of its key."""
+"""The description of each state, by the name of the route and of its key."""
 WAIT_SHARE = 0.8
 MAX_WAKE_UP_S = 180.0
 """The engine answers the request for its state, and cannot while it wakes up. After this time it counts as awake."""

@@ -43,7 +43,7 @@ class TrafficMeter:
     def __init__(self) -> None:
         self._previous: tuple[float, Flow] | None = None
         self._first_steps = Counts()
-        """Of requests that are sent twice, as far as the ledger still holds them back."""
+        """The first steps of requests that are sent twice, as far as the ledger still holds them back."""
         self._held_latencies = Flow()
         """The first tokens that may be those of tests in flight."""
 

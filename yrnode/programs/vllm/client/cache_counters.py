@@ -17,7 +17,7 @@ _COUNTERS = (
     b"vllm:external_prefix_cache_queries_total{",
     b"vllm:external_prefix_cache_hits_total{",
 )
-"""In the order of `CacheCounts`."""
+"""The counters in the order of `CacheCounts`."""
 _PROCESS_START = b"process_start_time_seconds"
 _CREATED = (b"vllm:prefix_cache_queries_created{", b"vllm:external_prefix_cache_queries_created{")
 _PREFIXES = (b"vllm:prefix_cache_", b"vllm:external_prefix_cache_", _PROCESS_START)

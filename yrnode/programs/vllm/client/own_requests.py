@@ -21,7 +21,7 @@ class Turn(Enum):
 
 
 AT_ONCE = {Turn.ROUTINE: 1, Turn.LENGTHENED: 1, Turn.PROBE: 8}
-"""For all engines of a group on this node, because they step together."""
+"""How many tests all engines of a group on this node may have at once, because they step together."""
 GroupTurns = dict[Turn, asyncio.Semaphore]
 
 

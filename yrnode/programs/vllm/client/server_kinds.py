@@ -141,4 +141,4 @@ KINDS = (
         _describe_transcript,
     ),
 )
-"""In the order in which they are tried. An embedding model also has the routes for scores and pooling."""
+"""The kinds in the order in which they are tried. An embedding model also has the routes for scores and pooling."""

@@ -46,7 +46,7 @@ SURVIVED_S = 60
 MAX_COMPARED = 64
 MAX_REASON_LENGTH = 500
 MAX_DISTANCE_LINES = 2000
-"""Between an exception and a separate message of CANN that explains it."""
+"""The most lines between an exception and a separate message of CANN that explains it."""
 
 _REJECTION = re.compile(r"(\S+ pid=\S+ )?vllm[\w ]*: error: ")
 _OF_DEVICE = re.compile(r"inner error|function error|error code|HCCL|\bACL|aclnn", re.IGNORECASE)
@@ -109,7 +109,7 @@ def find_last_exception(output: list[str]) -> str:
 
 
 def find_root_cause(output: list[str], process_exit: ProcessExit) -> str:
-    """Return why the server has exited: the error of the argument parser, the first error, or else its last message."""
+    """Return why the server has exited: the argument parser's error, the first error, or else its last message."""
     if process_exit.signal in (signal.SIGKILL, signal.SIGTERM):
         # No error has caused the exit, unless an engine had already failed.
         return find_fatal_exception(output)

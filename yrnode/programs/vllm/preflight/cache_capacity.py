@@ -60,7 +60,7 @@ class CacheCapacity:
     bytes_per_token: int
     tokens_per_node: int
     tokens: int
-    """Of all nodes. A block that several nodes have loaded takes memory on each of them."""
+    """The capacity of all nodes. A block that several nodes have loaded takes memory on each of them."""
 
 
 def compute_capacities(cluster: Cluster, read: ModelReader = read_model) -> dict[str, CacheCapacity]:

@@ -9,7 +9,6 @@ from yrnode.programs.base.preflight.parallel import QUICK_TIMEOUT_S, run_concurr
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.preflight import (
     ascend_versions,
-    block_keys,
     config_files,
     fast_recovery,
     frontend,
@@ -49,7 +48,7 @@ def list_checks(stage: Stage) -> Checks:
                 kv_settings.CLIENT: kv_settings.check_cache_clients,
                 pool_files.NAME: pool_files.check_pool_files,
                 "hash seed": kv_settings.check_hash_seed,
-                block_keys.NAME: block_keys.check_block_keys,
+                kv_settings.BLOCK_KEYS: kv_settings.check_block_keys,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,
                 "CANN and driver": ascend_versions.check_ascend_versions,

@@ -31,7 +31,7 @@ def describe_packages(model_types: list[str], variables: list[str]) -> dict[str,
 
 
 def list_ignored_variables(names: list[str]) -> list[str]:
-    """Return the variables whose name is no text in the source of vLLM and its plug-ins, which ignore them silently."""
+    """List the variables that the source of vLLM and its plug-ins never names, and so ignores silently."""
     entries = (entry for each in importlib.metadata.distributions() for entry in each.entry_points)
     plugins = {entry.module.partition(".")[0] for entry in entries if entry.group.startswith("vllm.")}
     packages = [package for name in ("vllm", *plugins) if (package := find_package(name))]

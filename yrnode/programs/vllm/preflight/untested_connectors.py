@@ -44,7 +44,7 @@ _CURES = {
     Trait.NO_CACHE_PLUGIN: ADD_PLUGIN,
     Trait.NO_RELAY_PLUGIN: f"set router.kind: relay or router.relay, avoid Ray, and keep {PACKAGE} in VLLM_PLUGINS",
 }
-"""For the traits that a setting removes. The others belong to the model, or to how it fits the NPUs."""
+"""The fixes for the traits that a setting removes. The others belong to the model, or to how it fits the NPUs."""
 _UNSAFE_SETTINGS = (Trait.RECOMPUTE, Trait.ASYNC, Trait.ASYNC_IN_STAGE, Trait.LAYERWISE)
 """They are known to be unsafe without yrnode's plug-in, so they are also named for a connector without a row."""
 

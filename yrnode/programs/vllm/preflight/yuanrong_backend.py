@@ -40,7 +40,8 @@ _EFFECTS = {
     "get": "every read of the cache fails",
     "put": "every write to the cache fails",
 }
-"""By method of the backend. Its other methods use the SDK only with Remote H2D, and not on every NPU."""
+"""The effect of a missing feature, by the backend's method. Its other methods use the SDK only with Remote H2D, and
+not on every NPU."""
 
 
 @dataclass(frozen=True)

@@ -103,7 +103,7 @@ HARMLESS_KEYS = {
         layerwise_prefetch_layers"""
     ),
 }
-"""By flag whose value is JSON. `ascend_store` is the store's `kv_connector_extra_config`."""
+"""The harmless keys of each flag whose value is JSON. `ascend_store` is the store's `kv_connector_extra_config`."""
 
 ASCEND_PREFIX = "VLLM_ASCEND_"
 HARMLESS_ASCEND_VARIABLES = _list_names(

@@ -16,6 +16,7 @@ import os
 import re
 import shutil
 import stat
+import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import wait
@@ -26,7 +27,6 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table
 from yrnode.process.paths import list_directory, make_passable, open_regular
 from yrnode.process.user_rights import use_rights_of
-from yrnode.programs.vllm.spec.recompilation import OwnDirectories
 from yrnode.util import threads
 from yrnode.util.failure_counts import DROPS
 
@@ -41,7 +41,8 @@ VARIABLES = {
     "ascend": ("ASCEND_CACHE_PATH",),
     BYTECODE: ("PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"),
 }
-"""By subdirectory. yrnode sets the first variable, unless the rank has any of them and has not had to recompile."""
+"""The variables of each subdirectory. yrnode sets the first variable, unless the rank has any of them and has not had
+to recompile."""
 KEPT_VERSIONS = 3
 MIN_FREE_BYTES = 1024**3
 TIMEOUT_S = 10.0
@@ -51,7 +52,48 @@ _SAMPLE_MODULES = ("vllm/v1/engine/core.py", "torch/__init__.py", "transformers/
 """Every start imports them."""
 _REJECTED_BY_CANN = re.compile(r"[^\w./-]")
 _CACHE_DIR_FLAG = re.compile(r" (?:--compilation.config|-cc)\b(?:(?! -).)*\bcache.dir\b")
+_OWN_PREFIX = "files-"
 _LANES: defaultdict[tuple[str, Path], threads.Lane] = defaultdict(threads.Lane)
+
+
+class OwnDirectories:
+    """The directories of a rank that has had to compile again. The usual one may be damaged, and in use by others.
+
+        vllm-0.32.0_torch-2.13.0/rank-serve-0-5f0c1e2a/tried -> files-k2x9    for one start
+                                                       kept  -> files-7hq1    the last one with which the group served
+
+    Compiled files contain their own paths, so only the links are renamed. Callers act with the rights of the rank's
+    user.
+    """
+
+    def __init__(self, top: Path) -> None:
+        self._top = top
+        self._tried = top / "tried"
+        self._kept = top / "kept"
+
+    def find_present(self) -> Path | None:
+        return next(iter(self._list_linked()), None)
+
+    def list_unused(self) -> set[Path]:
+        return set(self._top.glob(f"{_OWN_PREFIX}*")).difference(self._list_linked())
+
+    def begin_start(self, recompile: bool) -> None:
+        """Give up the directory of a try that has failed. `recompile`: begin another try."""
+        self._tried.unlink(missing_ok=True)
+        if recompile:
+            self._top.mkdir(exist_ok=True)
+            self._tried.symlink_to(Path(tempfile.mkdtemp(prefix=_OWN_PREFIX, dir=self._top)).name)
+
+    def keep_tried(self) -> Path | None:
+        """Return the directory if a try was in progress."""
+        with contextlib.suppress(FileNotFoundError):
+            self._tried.replace(self._kept)
+            return self.find_present()
+        return None
+
+    def _list_linked(self) -> list[Path]:
+        links = (link for link in (self._tried, self._kept) if link.is_symlink() and link.exists())
+        return [self._top / link.readlink().name for link in links]
 
 
 def prepare_compile_dir(spec: ComponentSpec, recompile: bool = False) -> dict[str, str]:

@@ -35,7 +35,7 @@ def find_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
 
 
 def find_standby_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
-    """Return the result of `find_python`, but reject options in the script's first line, which a standby would lack."""
+    """Call `find_python`, but reject options in the script's first line, which a standby would lack."""
     with use_rights_of(spec.account):
         python, module, script = find_python(spec)
         if script:
