@@ -235,6 +235,13 @@ def test_the_default_range_of_hccl_is_only_a_warning(tmp_path: Path) -> None:
     assert check.evaluate_hccl_ports(high, "n0")[0].severity == "warning"
 
 
+@pytest.mark.parametrize(("ranks", "severity"), [("01", "good"), ("0", "warning")])
+def test_ranks_with_their_own_base_port_do_not_use_the_default_range(tmp_path: Path, ranks, severity) -> None:
+    own = ", ".join(f"{rank}: {{env: {{HCCL_IF_BASE_PORT: 5{rank}000}}}}" for rank in ranks)
+    (found,) = check.evaluate_hccl_ports(one(tmp_path, 60003, f"per_rank: {{{own}}}"), "n0")
+    assert found.severity == severity
+
+
 def test_the_same_base_port_for_two_groups_is_a_warning(tmp_path: Path) -> None:
     both = cluster(f"groups:\n{A}{B}env: {{HCCL_IF_BASE_PORT: 50000}}\n", tmp_path)
     (found,) = check.evaluate_hccl_ports(both, "n0")

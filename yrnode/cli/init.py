@@ -228,7 +228,8 @@ def _read_stdin() -> list[str]:
     text = read_clean_text(content, "stdin")
     if not text.strip():
         raise UsageError("stdin is empty; pass the block of the model's guide")
-    return re.split(r"\n[ \t]*(--)[ \t]*\n", text)
+    blocks = re.split(r"(?m)\n?^[ \t]*(--)[ \t]*$\n?", text)
+    return [block for block in blocks if block.strip()]
 
 
 def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:

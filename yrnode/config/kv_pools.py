@@ -17,6 +17,8 @@ MOONCAKE = "mooncake"
 MEMCACHE = "memcache"
 CLIENT_VARIABLES = {MOONCAKE: "MOONCAKE_CONFIG_PATH", MEMCACHE: "MMC_LOCAL_CONFIG_PATH"}
 """By pool, the variable that names the file of a rank or of a provider of memory."""
+MASTER_VARIABLE = "MOONCAKE_MASTER"
+"""The address of Mooncake's master for a rank. It overrides the one in the rank's file."""
 META_VARIABLE = "MMC_META_CONFIG_PATH"
 """It names the file of memcache's master, the MetaService."""
 FILE_VARIABLES = (*CLIENT_VARIABLES.values(), META_VARIABLE)

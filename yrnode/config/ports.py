@@ -69,7 +69,7 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
 
 
 def find_hccl_ports(cluster: Cluster, name: str, node: str) -> PortUsage | None:
-    """Return the group's ports on a node, or None if it has none or they are known only on the host."""
+    """Return the group's ports on a node, or None if it has none, or if only the host or each rank sets them."""
     if not hccl.uses_hccl(cluster, name, node) or hccl.find_configured_port(cluster, name, node, hccl.PORT_RANGE):
         return None
     create = partial(PortUsage, what=f"HCCL of {name}", path=("groups", name), hccl=True, group=name)
@@ -82,6 +82,10 @@ def find_hccl_ports(cluster: Cluster, name: str, node: str) -> PortUsage | None:
         return create(int(value), min(int(value) + highest, LAST_PORT), path=path)
     if base := hccl.get_derived_base(cluster, name):
         return create(base, base + highest)
+    servers = layout.list_group_servers(name, cluster.groups[name], node)
+    own_envs = [get_rank_settings(cluster.groups[name], server.first_rank).env for server in servers]
+    if own_envs and all(hccl.BASE_PORT in env or hccl.PORT_RANGE in env for env in own_envs):
+        return None
     # A device uses the base port plus its own number.
     highest = min(highest, max(layout.list_node_devices(cluster.groups[name], node)))
     return create(hccl.DEFAULT_BASE_PORT, hccl.DEFAULT_BASE_PORT + highest, implied=True)

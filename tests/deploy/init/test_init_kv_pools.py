@@ -65,7 +65,7 @@ def init(call_init, tmp_path, monkeypatch):  # noqa: F811
     ],
 )
 def test_the_master_becomes_a_service(init, monkeypatch, words):
-    text = f"{MOONCAKE}\n--\nmooncake_master \\\n  --port 51234\n"
+    text = f"--\n{MOONCAKE}\n--\nmooncake_master \\\n  --port 51234\n--\n\n--"
     stdin = io.TextIOWrapper(io.BytesIO(text.encode()))
     monkeypatch.setattr("yrnode.cli.init.sys", SimpleNamespace(stdin=stdin))
     cluster, notes = init(words)
@@ -83,6 +83,38 @@ def test_the_master_becomes_a_service(init, monkeypatch, words):
 def test_the_master_runs_on_the_host_that_is_named(init, flags, files):
     cluster, _ = init(f"{MOONCAKE} -- {MASTER} {flags}", files)
     assert cluster.services["mooncake-master"].nodes == ("b",)
+
+
+@pytest.mark.parametrize("gap", ["\n  ", " \\ \n", " \\\t\n  ", " \\\n\n", " \\\n# why\n", " \\ # why\n"])
+def test_the_master_keeps_the_flags_of_its_further_lines(init, gap):
+    cluster, _ = init(quote(MOONCAKE, MASTER.replace(" --", f"{gap}--")))
+    assert shlex.join(cluster.services["mooncake-master"].argv) == MASTER
+
+
+def test_a_space_after_a_backslash_cuts_no_value_off(init):
+    cluster, _ = init(quote(MOONCAKE, "export A=1\nB=2 \\ \nmooncake_master --port \\ \n51234"))
+    master = cluster.services["mooncake-master"]
+    assert (shlex.join(master.argv), master.env) == (MASTER, {"A": "1", "B": "2"})
+
+
+def test_the_master_keeps_its_wrapper(init):
+    cluster, _ = init(quote(MOONCAKE, f"numactl -N 0 {MASTER}"))
+    master = cluster.services["mooncake-master"]
+    assert (shlex.join(master.argv), master.check) == (f"numactl -N 0 {MASTER}", HEALTH)
+
+
+@pytest.mark.parametrize(
+    ("blocks", "note"),
+    [
+        ([MOONCAKE, f"{MASTER} --rpc_address 10.1.1.1"], "warning: --rpc_address 10.1.1.1 of mooncake_master is not"),
+        ([MOONCAKE, f"{MASTER} --root_fs_dir=./spill"], "for the KV pool: --root_fs_dir is relative"),
+        ([f"PLUGIN_DIR=plugins {MOONCAKE}", MASTER], "PLUGIN_DIR is relative"),
+        ([f"MOONCAKE_MASTER=10.9.0.2:51234 {MOONCAKE}", MASTER], "service mooncake-master runs on b"),
+        ([f"{MASTER} &\n{MOONCAKE}"], "51234: a program of the KV pool needs a block of its own"),
+    ],
+)
+def test_what_may_not_work_on_the_hosts_gets_a_note(init, blocks, note):
+    assert note in init(quote(*blocks))[1]
 
 
 def test_the_default_http_port_gives_way(init):
@@ -117,6 +149,7 @@ def test_the_values_of_the_host_reach_the_master(init):
     assert (service.argv[0], service.env["LD_LIBRARY_PATH"]) == ("python", f"${{{name}}}/lib")
     assert command == 'python -c "print(1)"'
     assert "the Python of vLLM is used" in notes
+    assert "replace it with the value" not in notes
 
 
 def test_a_file_in_the_working_directory_gets_a_note(init, tmp_path, monkeypatch):
@@ -124,6 +157,13 @@ def test_a_file_in_the_working_directory_gets_a_note(init, tmp_path, monkeypatch
     cluster, notes = init(quote(MEMCACHE, META.replace("/srv", "$PWD")))
     assert cluster.services["meta-service"].env == {"MMC_META_CONFIG_PATH": f"{tmp_path}/meta.conf"}
     assert "check that the nodes have this path" in notes
+
+
+def test_the_ranks_may_use_the_working_directory_too(init, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cluster, notes = init(quote(MEMCACHE.replace("/srv", "$PWD"), META))
+    assert cluster.groups["replica1"].env == {"MMC_LOCAL_CONFIG_PATH": f"{tmp_path}/rank.conf"}
+    assert f"$PWD in MMC_LOCAL_CONFIG_PATH: read as {tmp_path}" in notes
 
 
 def test_a_group_waits_for_the_providers_on_its_own_hosts(init):
@@ -164,6 +204,9 @@ def test_a_missing_master_is_reported(init):
 BAD_INPUT = {
     "several masters of mooncake": f"-- {MOONCAKE} -- {MASTER} -- {MASTER}",
     "no AscendStoreConnector has that backend": f"-- {MEMCACHE} -- {MASTER}",
+    "a flag has": f"-- {quote(MOONCAKE, MASTER.replace('--', chr(0x2013)))}",
+    "needs a block of its own": f"-- {quote(f'{MOONCAKE} & {MASTER}')}",
+    "leave out a proxy": f"-- {quote(MOONCAKE, MASTER, 'python proxy.py --port 7000')}",
     "remove the block": f"-- vllm serve /m -- {MASTER}",
     "${PORT} is not known": f"-- {quote(MOONCAKE, 'mooncake_master --port $PORT')}",
     "use its absolute path": f"-- {quote(MEMCACHE, PROVIDER.replace('/srv/standalone', 'standalone'))}",

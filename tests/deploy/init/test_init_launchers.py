@@ -1,12 +1,15 @@
 """`yrnode init` reads a template with its launcher line, a loop over ranks, and a script for one rank."""
 
 import json
+import re
 import shlex
+from dataclasses import replace
 
 import pytest
 
 from tests.deploy.init.test_init_roles import call_init  # noqa: F401  a fixture
 from yrnode.config.load import load_cluster
+from yrnode.deploy.init import draft
 from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.importer.cluster_file import import_scripts
 from yrnode.model.errors import UsageError
@@ -29,6 +32,11 @@ ONE_RANK = (
 def write_connector(role, **keys):
     config = {"kv_connector": "MooncakeConnectorV1", "kv_role": f"kv_{role}", "kv_port": 30000} | keys
     return f" --kv-transfer-config '{json.dumps(config)}'"
+
+
+def list_layerwise_connectors(role):
+    common = {"kv_role": f"kv_{role}", "kv_port": 30000, "kv_connector_extra_config": {"use_layerwise": True}}
+    return [{"kv_connector": name} | common for name in ("MooncakeConnectorV2", "AscendStoreConnector")]
 
 
 def describe(line):
@@ -136,6 +144,23 @@ def test_each_rank_keeps_its_own_variables(init):
     assert "the ranks differ in HCCL_IF_BASE_PORT" in output
 
 
+def test_one_server_for_the_ranks_of_a_host_gets_a_note(init, monkeypatch):
+    survey = draft._survey_machine
+    monkeypatch.setattr(draft, "_survey_machine", lambda *given: replace(survey(*given), has_experts=False))
+    groups, output = init("--hosts a,b", f"export A=$4\n{TEMPLATE}\n{CALL}")
+    assert {rank: own.env["A"] for rank, own in groups["replica1"].per_rank.items()} == {"0": "0", "2": "2"}
+    assert "all ranks of a host get the variables of its first one" in output
+
+
+@pytest.mark.parametrize(
+    ("line", "notes"), [("export A=2", ["A"]), ("unset B", ["B"]), ("export HCCL_IF_IP=10.1.1.2", [])]
+)
+def test_the_launcher_lines_of_two_hosts_differ_in_a_variable(line, notes):
+    found = read_serve_line([f"{TEMPLATE}\nexport A=1\n{CALL}\n{line}\n{CALL} --dp-rank-start 2"])
+    assert (found.env, found.unset) == ({"A": "1"}, ())
+    assert re.findall(r"launch_online_dp.py differ in (\w+)", str(found.notes)) == notes
+
+
 def test_a_loop_is_one_group(init):
     groups, output = init("--hosts a,b", LOOP.format("").replace("do\n", "do\n    export A=$i\n"))
     (group,) = groups.values()
@@ -205,6 +230,7 @@ def test_what_is_not_one_group_is_refused(text, message):
     ("connector", "proxy", "kind"),
     [
         ("MooncakeLayerwiseConnector", "load_balance_proxy_layerwise_server_example.py", "layerwise-proxy"),
+        ("MultiConnector", "load_balance_proxy_layerwise_server_example.py", "layerwise-proxy"),
         ("MooncakeD2RHConnectorV1", "load_balance_proxy_server_example.py", "ascend-proxy"),
     ],
 )
@@ -213,7 +239,8 @@ def test_import_takes_what_the_relay_cannot_connect(call_init, tmp_path, connect
     files = {"proxy.sh": f"python /opt/{proxy} --host 10.1.1.1 --port 8000 {servers}"}
     blocks = []
     for number, role in enumerate(("producer", "consumer"), 1):
-        template = TEMPLATE + write_connector(role, kv_connector=connector)
+        extra = {"connectors": list_layerwise_connectors(role)} if connector == "MultiConnector" else {}
+        template = TEMPLATE + write_connector(role, kv_connector=connector, kv_connector_extra_config=extra)
         call = f"python launch_online_dp.py --dp-size 1 --dp-address 10.1.1.{number} --template {role}.sh"
         files |= {f"{role}.sh": template, f"start-{role}.sh": call}
         blocks += ["--", f"{template}\n{call}"]

@@ -209,6 +209,7 @@ BAD_INPUT = {
     "first line: it is neither prefill nor decode": f"{PAIR} -- vllm serve /m {D}",
     "not valid JSON": f"{PAIR} -- {P} {D[:-2]}'",
     "put -- between": f"{PAIR} -- {P} A=1 {D}",
+    "a line with only -- separates": f"{PAIR} -- {shlex.quote(f'{P} & {D}')}",
     "several lines": f"--hosts a,b -- {P} {D}",
     "for prefill alone": f"--hosts a,b -- {P}",
     "needs --hosts": f"--prefill a -- {P} {D}",

@@ -87,3 +87,10 @@ def test_a_mistake_gives_one_warning(tmp_path, pool, services, files, warning):
 def test_a_variable_that_names_no_file(tmp_path, env, advice):
     (line,) = check(tmp_path, "mooncake", [], {}, env)
     assert advice in line
+
+
+@pytest.mark.parametrize(("address", "warnings"), [("10.9.0.2:5000", 0), ("10.9.0.7:5000", 1)])
+def test_the_variable_for_the_master_overrides_the_file(tmp_path, address, warnings):
+    env = {"MOONCAKE_CONFIG_PATH": "DIR/rank", "MOONCAKE_MASTER": address}
+    lines = check(tmp_path, "mooncake", [MASTER], name_master("10.9.0.8:5000"), env)
+    assert [f"MOONCAKE_MASTER names the master {address}" in line for line in lines] == [True] * warnings

@@ -8,10 +8,16 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from yrnode.config.kv_pools import find_master_pool, find_provider_pool
-from yrnode.deploy.init.pasted_command import QUOTED_COMMAND, read_other_programs
+from yrnode.config.kv_pools import find_master_pool, find_provider_pool, parse_mooncake_flags
+from yrnode.deploy.init.pasted_command import QUOTED_COMMAND, read_pool_processes
 from yrnode.deploy.init.pasted_text import needs_value, repair_words
-from yrnode.deploy.init.pasted_variables import format_variables, list_placement_variables, select_commands
+from yrnode.deploy.init.pasted_variables import (
+    describe_relative_paths,
+    format_variables,
+    list_placement_variables,
+    select_commands,
+)
+from yrnode.importer.flags import reject_disguised_flags
 from yrnode.importer.model.import_notes import ImportNotes
 from yrnode.importer.model.partial_values import MARKS, format_unknown, is_known
 from yrnode.importer.model.started_process import StartedProcess, locate_serve_command
@@ -80,18 +86,15 @@ def _read_block(text: str) -> list[PoolProgram]:
     if QUOTED_COMMAND.search(text) or not _POOL_PROGRAM.search(text) or any(mark in text for mark in ("\0", *MARKS)):
         return []
     try:
-        processes, omissions = read_other_programs(text, _is_of_pool)
-        return [_format_program(process, omissions) for process in processes]
+        processes, notes = read_pool_processes(text)
+        return [_format_program(process, notes) for process in processes]
     except UsageError as e:
         raise UsageError(f"for the KV pool: {e.lines[0]}") from None
 
 
-def _is_of_pool(argv: Sequence[str]) -> bool:
-    return bool(find_master_pool(argv) or find_provider_pool(argv)) and not {"--help", "--version"} & set(argv)
-
-
-def _format_program(process: StartedProcess, omissions: Sequence[str]) -> PoolProgram:
-    notes = list(omissions)
+def _format_program(process: StartedProcess, block_notes: Sequence[str]) -> PoolProgram:
+    reject_disguised_flags(process.argv, str(process.source))
+    notes = list(block_notes)
     if not is_known(process.argv[0]) and "python" in process.argv[0].lower():
         notes.append(f"{format_unknown(process.argv[0])} is not known, so the Python of vLLM is used")
         process = replace(process, argv=("python", *process.argv[1:]))
@@ -100,10 +103,12 @@ def _format_program(process: StartedProcess, omissions: Sequence[str]) -> PoolPr
     for note in problems.unresolved:
         advice = "use its absolute path on the hosts" if note.text in process.argv else "replace it with its value"
         raise UsageError(f"{note.source}: {note.text} is not known on the hosts; {advice}")
+    flags = {f"--{name}": value for name, value in parse_mooncake_flags(argv).items()}
+    notes += describe_relative_paths(process, flags)
     if placement := list_placement_variables(process, ()):
         notes.append(f"ignored because they describe one host: {', '.join(placement)}")
     env, reserved = format_variables(process, {k: v for k, v in process.env.items() if k not in placement})
     if process.unset:
         notes.append(f"ignored because a service has no key for it: unset {' '.join(process.unset)}")
-    process = replace(process, argv=(*process.wrappers, *argv), env=env, commands=select_commands([process], env))
+    process = replace(process, argv=tuple(argv), env=env, commands=select_commands([process], env))
     return PoolProgram(process, [f"for the KV pool: {note}" for note in (*notes, *reserved)])

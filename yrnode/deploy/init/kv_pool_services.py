@@ -10,7 +10,7 @@ from typing import Any
 
 from yrnode.config import kv_pools
 from yrnode.config.cluster import Cluster
-from yrnode.config.kv_pools import CLIENT_VARIABLES, MEMCACHE, META_VARIABLE, MOONCAKE, PoolFile
+from yrnode.config.kv_pools import CLIENT_VARIABLES, MASTER_VARIABLE, MEMCACHE, META_VARIABLE, MOONCAKE, PoolFile
 from yrnode.config.layout import list_node_groups
 from yrnode.config.ports import list_node_ports
 from yrnode.config.service import ADDRESS_PLACEHOLDER
@@ -18,6 +18,7 @@ from yrnode.config.text_edits import set_value
 from yrnode.deploy.containers.mounts import CONFIG_DIR
 from yrnode.deploy.init.kv_pool_blocks import PoolProgram
 from yrnode.deploy.init.recommendation import Choices, format_value
+from yrnode.importer.addresses import is_loopback
 from yrnode.importer.model.started_process import StartedProcess, is_address
 from yrnode.importer.service_entries import choose_check, hide_address
 from yrnode.importer.services import name_service
@@ -129,6 +130,10 @@ class _PoolSection:
         self._add_entry(name, process, [node], self.groups, check)
         place = f"{address}:{master.rpc.port}" if master and master.rpc else address
         self.notes.append(f"service {name} runs on {node}; the pool's files must name {place} as the master")
+        host = kv_pools.parse_mooncake_flags(process.argv).get("rpc_address", "")
+        if is_address(host) and not is_loopback(host):
+            problem = f"--rpc_address {host} of mooncake_master is not the address of a node in the file"
+            self.notes.append(f"{WARNING_MARK}{problem}; unless {node} has it too, change it to {address}")
         if not check:
             self.notes.append(f"service {name} has no check yet; once its ports are known, yrnode check names one")
 
@@ -138,6 +143,7 @@ class _PoolSection:
             node.address: name for name, node in self.cluster.nodes.items() if name not in self.cluster.spares.nodes
         }
         named = [kv_pools.parse_mooncake_flags(process.argv).get("rpc_address", "")]
+        named += (line.env.get(MASTER_VARIABLE, "").partition(":")[0] for line in self.choices.lines)
         named += (file.master.host for files in self.files.values() for file in files.values() if file.master)
         return next((nodes[host] for host in named if host in nodes), next(iter(nodes.values())))
 
@@ -171,7 +177,8 @@ class _PoolSection:
     def _add_entry(
         self, name: str, process: StartedProcess, nodes: Sequence[str], groups: Sequence[str], check: str
     ) -> None:
-        entry = {"argv": process.argv, "nodes": nodes, "env": process.env, "check": check, "needed_by": groups}
+        argv = (*process.wrappers, *process.argv)
+        entry = {"argv": argv, "nodes": nodes, "env": process.env, "check": check, "needed_by": groups}
         self.services[name] = {key: value for key, value in entry.items() if value}
 
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple, NoReturn
 
-from yrnode.deploy.init.pasted_launcher import LAUNCHER_CALL, read_launch, split_launcher
+from yrnode.config.kv_pools import find_master_pool, find_provider_pool
+from yrnode.deploy.init.pasted_launcher import LAUNCHER_CALL, compare_call_variables, read_launch, split_launcher
 from yrnode.deploy.init.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
 from yrnode.deploy.init.pasted_variables import list_optional_paths
 from yrnode.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
 from yrnode.importer.model.partial_values import MARKS
 from yrnode.importer.model.started_process import StartedProcess, locate_serve_command
+from yrnode.importer.shell.commands import RUN_FOR_OUTPUT
 from yrnode.importer.shell.context import FoundProcess, RunContext
 from yrnode.importer.shell.launch_online_dp import LAUNCHER, build_rank_shells, find_launcher
 from yrnode.importer.shell.limits import StepBudget
@@ -30,6 +32,7 @@ _NAME = "the block"
 _HANDLES_VARIABLES = re.compile(r"(?m)^\s*export\s|\$\{?[A-Za-z_(]")
 _SOURCED = "read as if it set no variable; if the ranks need it, add it to env_from, which runs before env"
 _OTHER_COMMAND = "if it is needed, run it on the hosts before yrnode starts"
+_OWN_BLOCK = "a program of the KV pool needs a block of its own; put it after a further --"
 
 
 class PastedCommand(NamedTuple):
@@ -54,20 +57,25 @@ def read_pasted_command(words: Sequence[str]) -> PastedCommand:
     return _read_words(repair_words(words))
 
 
-def read_other_programs(
-    text: str, is_wanted: Callable[[Sequence[str]], bool]
-) -> tuple[list[StartedProcess], list[str]]:
-    """Return the wanted processes of a block without vLLM, and notes about the rest. Raises UsageError."""
-    budget = StepBudget()
-    context = _follow_script(_parse_block(repair_script(text), budget), budget, ShellState(_NAME, os.getcwd()))
-    started = [found for found in context.findings.processes if is_wanted(found.process.argv)]
-    # A path from $PWD only gets a note, because init then looks for the file on the hosts.
-    reasons = {doubt.reason for doubt in context.local_paths.values()}
-    local = {doubt for found in started for doubt in found.doubts if doubt.reason in reasons}
-    _reject_doubts(context, [found._replace(doubts=found.doubts - local) for found in started])
-    notes = [f"{doubt.text}: {doubt.reason}" for doubt in sorted(local)]
+def read_pool_processes(text: str) -> tuple[list[StartedProcess], list[str]]:
+    """Return the programs of a KV pool that a block without vLLM starts, and notes. Raises UsageError."""
+    context = _follow_block(repair_script(text))
+    started = [found for found in context.findings.processes if _is_of_pool(found.process.argv)]
+    if not started:
+        return [], []
+    _reject_doubts(context, [_accept_wrappers(found) for found in started])
     processes = [found.process for found in started]
-    return processes, [*notes, *_describe_omissions(context, processes)] if processes else []
+    return processes, _describe_changes(context, processes)
+
+
+def _is_of_pool(argv: Sequence[str]) -> bool:
+    return bool(find_master_pool(argv) or find_provider_pool(argv)) and not {"--help", "--version"} & set(argv)
+
+
+def _accept_wrappers(found: FoundProcess) -> FoundProcess:
+    """Remove the doubt about words such as `numactl -N 0`, which the command of a service can keep."""
+    wrappers = " ".join(found.process.wrappers)
+    return found._replace(doubts=frozenset(doubt for doubt in found.doubts if doubt.text != wrappers))
 
 
 def _read_words(words: tuple[str, ...]) -> PastedCommand:
@@ -101,11 +109,9 @@ def _read_text(text: str) -> PastedCommand:
     if not is_whole:
         _reject_leading_variable(text)
         script = repair_script(f"vllm serve {text}")
-    budget = StepBudget()
-    scripts = _parse_block(script, budget)
-    context = _follow_script(scripts, budget, ShellState(_NAME, os.getcwd()))
+    context = _follow_block(script)
     servers = _list_servers(context)
-    return PastedCommand(servers, is_whole, _describe_omissions(context, servers))
+    return PastedCommand(servers, is_whole, _describe_changes(context, servers))
 
 
 def _read_launch(template: str, launcher: str) -> PastedCommand:
@@ -134,7 +140,8 @@ def _read_launch(template: str, launcher: str) -> PastedCommand:
         replace(server, launch=launch, used_variables=used, commands={**caller.commands, **server.commands})
         for (server,) in started
     ]
-    notes = [*_describe_omissions(runs[0], started[0]), *_describe_omissions(caller, processes)]
+    notes = [*_describe_changes(runs[0], started[0]), *_describe_changes(caller, processes)]
+    notes += compare_call_variables(processes)
     return PastedCommand(servers, True, list(dict.fromkeys(notes)))
 
 
@@ -142,6 +149,11 @@ def _parse_block(text: str, budget: StepBudget) -> GivenScripts:
     scripts = GivenScripts((), budget, ImportNotes())
     scripts.add_text(_NAME, text, budget)
     return scripts
+
+
+def _follow_block(text: str) -> RunContext:
+    budget = StepBudget()
+    return _follow_script(_parse_block(text, budget), budget, ShellState(_NAME, os.getcwd()))
 
 
 def _follow_script(scripts: GivenScripts, budget: StepBudget, state: ShellState) -> RunContext:
@@ -169,14 +181,22 @@ def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], prog
             _reject(doubt)
     last = context.findings.processes[-1].process
     if last is not started[-1].process:
-        raise UsageError(f"{last.source}: another command follows {program}; remove it, or join it with a backslash")
+        advice = _OWN_BLOCK if _is_of_pool(last.argv) else "remove it, or join it with a backslash"
+        raise UsageError(f"{last.source}: another command follows {program}; {advice}")
 
 
 def _reject_doubts(context: RunContext, started: Sequence[FoundProcess]) -> None:
     doubts = {doubt for found in started for doubt in found.doubts}
-    for doubt in sorted(doubts.difference(context.unknown_parts.values(), list_optional_paths(context))):
+    accepted = (*context.unknown_parts.values(), *list_optional_paths(context), *_list_local_paths(context))
+    for doubt in sorted(doubts.difference(accepted)):
         if not is_about_sourced_script(doubt):
             _reject(doubt)
+
+
+def _list_local_paths(context: RunContext) -> set[Doubt]:
+    """List the doubts about paths, such as `$PWD`, that follow from the directory in which init runs."""
+    reasons = {doubt.reason for doubt in context.local_paths.values()}
+    return {doubt for found in context.findings.processes for doubt in found.doubts if doubt.reason in reasons}
 
 
 def _reject(doubt: Doubt) -> NoReturn:
@@ -185,16 +205,19 @@ def _reject(doubt: Doubt) -> NoReturn:
     raise UsageError(format_notes("not read", redacted)[0])
 
 
-def _describe_omissions(context: RunContext, started: Sequence[StartedProcess]) -> list[str]:
+def _describe_changes(context: RunContext, started: Sequence[StartedProcess]) -> list[str]:
+    """Return notes about what the file leaves out of the block, and about the paths that it assumes."""
     omitted = NoteList()
     for doubt in context.findings.unread:
-        omitted.add(*doubt)
+        is_for_hosts = doubt.reason == RUN_FOR_OUTPUT and any(doubt.text in own for own in context.commands.values())
+        if not is_for_hosts:
+            omitted.add(*doubt)
     for doubt in list_unused_variables(context):
         omitted.add(doubt.source, doubt.text, "not exported, so vLLM does not get it")
     commands = {(process.source, process.text) for process in started}
     for other in (found.process for found in context.findings.processes):
         if (other.source, other.text) not in commands:
-            omitted.add(other.source, other.text, _OTHER_COMMAND)
+            omitted.add(other.source, other.text, _OWN_BLOCK if _is_of_pool(other.argv) else _OTHER_COMMAND)
     for doubt in context.dropped:
         # A variable or a flag may name that directory.
         if doubt.text.startswith("mkdir "):
@@ -203,4 +226,5 @@ def _describe_omissions(context: RunContext, started: Sequence[StartedProcess]) 
         omitted.add(doubt.source, doubt.text, "read as true; a host that lacks the path skips it")
     for path in started[0].sourced:
         omitted.add(ALL_SCRIPTS, f"source {path}", _SOURCED)
-    return format_notes("ignored", omitted)
+    local = [f"{doubt.text}: {doubt.reason}" for doubt in sorted(_list_local_paths(context))]
+    return [*local, *format_notes("ignored", omitted)]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.config.decoding import clean_text
+from yrnode.deploy.init.pasted_variables import list_placement_variables
 from yrnode.importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.importer.model.started_process import RankLaunch, StartedProcess
 from yrnode.importer.shell.launch_online_dp import LAUNCHER, parse_rank_launch
@@ -25,8 +26,6 @@ def split_launcher(text: str) -> tuple[str, str]:
     calls = [at for at, line in enumerate(lines) if LAUNCHER_CALL.search(line)]
     if not calls:
         return text, ""
-    for at in calls:
-        lines[at] = " \\\n".join(part.rstrip("\\ \t") for part in lines[at].splitlines()) + "\n"
     start, end = calls[0], len(lines)
     while start and _PREPARATION.match(lines[start - 1]):
         start -= 1
@@ -52,6 +51,15 @@ def read_launch(calls: Sequence[StartedProcess]) -> RankLaunch:
             advice = "keep only the line for this template, or use yrnode import"
             raise UsageError(f"{other.source}: {LAUNCHER} has other sizes than in line {first.source.line}; {advice}")
     return first
+
+
+def compare_call_variables(calls: Sequence[StartedProcess]) -> list[str]:
+    """Return a note if the calls for several hosts have different variables, other than those of their host."""
+    settings = [{*call.env.items(), *((name, None) for name in call.unset)} for call in calls]
+    differing = {name for own in settings for name, _ in own ^ settings[0]}
+    differing.difference_update(*(list_placement_variables(call, ()) for call in calls))
+    effect = f"all hosts get the values of line {calls[0].source.line}"
+    return [f"the lines with {LAUNCHER} differ in {', '.join(sorted(differing))}; {effect}"] if differing else []
 
 
 def _clear_placement(launch: RankLaunch) -> RankLaunch:

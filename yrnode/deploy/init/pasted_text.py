@@ -90,10 +90,12 @@ def repair_script(text: str) -> str:
             raise UsageError(f"the text after -- has {describe_character(found[0])}")
         is_argument = start is not None and at > start
         follows_launcher = at == start and words[at - 1] in LAUNCHERS
-        if follows_launcher or (is_argument and _continues_command(words[at - 1], word)):
+        # No command begins with a dash, whichever program the block starts.
+        is_further_flag = start is None and at > 0 and _WHOLE_FLAG.match(word)
+        if follows_launcher or is_further_flag or (is_argument and _continues_command(words[at - 1], word)):
             script.append(" " + "\\\n" * gap.count("\n"))
         elif "\\" in gap:
-            script.append(" " + re.sub(r"\\[ \t]+", " ", gap))
+            script.append(" " + _repair_backslashes(gap))
         else:
             script.append(gap)
         if is_argument and _PATTERN.search(unquoted) and not _SHELL_SYNTAX.search(unquoted) and "$" not in word:
@@ -102,6 +104,12 @@ def repair_script(text: str) -> str:
         else:
             script.append(_QUOTED_OR_PLACEHOLDER.sub(_repair_part, word))
     return "".join(script)
+
+
+def _repair_backslashes(gap: str) -> str:
+    """Continue a line that has spaces after its backslash, and remove a backslash inside a line."""
+    continued = re.sub(r"\\[ \t]+\n", lambda _: _CONTINUATION, gap)
+    return re.sub(r"\\[ \t]+", " ", continued)
 
 
 def _split_words(text: str) -> list[tuple[str, str]]:

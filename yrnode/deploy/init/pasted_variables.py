@@ -12,6 +12,7 @@ from yrnode.importer.model.import_notes import ImportNotes, format_notes
 from yrnode.importer.model.partial_values import is_known, order_assignments, replace_outputs
 from yrnode.importer.model.started_process import StartedProcess
 from yrnode.importer.rank_settings import format_env
+from yrnode.importer.script_paths import explain_relative_path
 from yrnode.importer.shell.context import RunContext
 from yrnode.importer.shell.state import SEARCH_PATHS, Doubt
 from yrnode.importer.vllm import DEVICES
@@ -63,7 +64,13 @@ def format_variables(process: StartedProcess, env: Mapping[str, str]) -> tuple[d
         formatted |= {name: value} if is_reference else format_env(process, {name: value}, notes)
         for note in (*notes.unresolved, *notes.not_read):
             raise UsageError(f"{note.source}: {note.text} is not known; replace it with its value")
-    return formatted, [*lines, *format_notes("ignored", notes.dropped)]
+    return formatted, [*lines, *describe_relative_paths(process, formatted), *format_notes("ignored", notes.dropped)]
+
+
+def describe_relative_paths(process: StartedProcess, settings: Mapping[str, str]) -> list[str]:
+    """Return a note for each variable or flag whose value seems to depend on the block's directory."""
+    reasons = {name: explain_relative_path(name, value, process) for name, value in settings.items()}
+    return [f"{name} {reason}" for name, reason in reasons.items() if reason]
 
 
 def select_commands(processes: Iterable[StartedProcess], *tables: Mapping[str, str]) -> dict[str, str]:

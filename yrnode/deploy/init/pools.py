@@ -17,6 +17,7 @@ class Pool:
     line: ServeLine
     shape: Shape
     groups: Mapping[str, Sequence[str]]
+    is_headless: bool
     notes: Sequence[str] = ()
     """Where the groups differ from the line."""
 
@@ -28,11 +29,11 @@ class Pool:
     def first_group(self) -> str:
         return next(iter(self.groups))
 
-    def build_rank_settings(self, is_headless: bool) -> dict[int, dict[str, object]]:
+    def build_rank_settings(self) -> dict[int, dict[str, object]]:
         """Return `per_rank` of a group. In the mode `headless`, only the first rank of a host has a server."""
         own, shape = self.line.rank_env, self.shape
         count = shape.hosts * shape.ranks // shape.nodes_per_rank if own else 0
-        ranks = range(0, count, shape.ranks if is_headless else 1)
+        ranks = range(0, count, shape.ranks if self.is_headless else 1)
         return {rank: {"env": own[rank % len(own)]} for rank in ranks}
 
 
@@ -50,7 +51,11 @@ def form_pools(
         shape = choose_shape([surveys[host] for host in hosts], line)
         names = _name_groups(line, len(hosts) // shape.hosts, surveys)
         groups = {name: hosts[n * shape.hosts :][: shape.hosts] for n, name in enumerate(names)}
-        pools.append(Pool(line, shape, groups, list(_describe_changes(line, shape, fills_hosts))))
+        has_several_ranks = shape.hosts * shape.ranks > shape.nodes_per_rank
+        # vLLM rejects a server for each rank of a model without experts.
+        is_headless = has_several_ranks and not surveys[hosts[0]].has_experts
+        notes = list(_describe_changes(line, shape, fills_hosts, is_headless))
+        pools.append(Pool(line, shape, groups, is_headless, notes))
     return pools
 
 
@@ -60,13 +65,15 @@ def _widen_to_host(line: ServeLine) -> ServeLine:
     return replace(line, devices=line.devices if is_of_host else (), ranks_per_host=0)
 
 
-def _describe_changes(line: ServeLine, shape: Shape, fills_hosts: bool) -> Iterator[str]:
+def _describe_changes(line: ServeLine, shape: Shape, fills_hosts: bool, is_headless: bool) -> Iterator[str]:
     name = ROLE_NAMES[line.role]
     if fills_hosts:
         npus = "the given NPUs" if line.devices else "NPUs that yrnode assigns"
         yield f"{name}: the command is for one rank; each host runs {shape.ranks} with the same settings, on {npus}"
     elif line.ranks_per_host not in (0, shape.ranks):
         yield f"{name}: to fit the hosts evenly, the ranks per host are {shape.ranks}, not {line.ranks_per_host}"
+    if is_headless and line.rank_env and shape.ranks > 1:
+        yield f"{name}: the model has no experts, so all ranks of a host get the variables of its first one"
 
 
 def _name_groups(line: ServeLine, count: int, nodes: Collection[str]) -> list[str]:

@@ -178,16 +178,13 @@ def _append_copies(text: str, pool: Pool) -> str:
 def _build_group(pool: Pool, survey: Survey, model: str, store: Mapping[str, Any]) -> dict[str, Any]:
     line, shape = pool.line, pool.shape
     hosts = pool.groups[pool.first_group]
-    has_several_ranks = shape.hosts * shape.ranks > shape.nodes_per_rank
-    # vLLM rejects a server for each rank of a model without experts.
-    is_headless = has_several_ranks and not survey.has_experts
     # Only the model's guide can tell what prefill and decode need.
     added_flags = {} if line.has_role else _recommend_flags(pool, survey, model)
     group = {
         "ranks": dict.fromkeys(hosts, shape.ranks),
         "tensor_parallel": shape.tensor_parallel,
         "nodes_per_rank": shape.nodes_per_rank if shape.nodes_per_rank > 1 else None,
-        "mode": "headless" if is_headless else None,
+        "mode": "headless" if pool.is_headless else None,
         "role": line.role if line.has_role else None,
         "model": model,
         "devices": _assign_devices(hosts, line, shape),
@@ -195,7 +192,7 @@ def _build_group(pool: Pool, survey: Survey, model: str, store: Mapping[str, Any
         "rpc_port": line.rpc_port,
         "args": {**added_flags, **line.args},
         "env": line.env,
-        "per_rank": pool.build_rank_settings(is_headless),
+        "per_rank": pool.build_rank_settings(),
         "unset": list(line.unset),
         "kv_connector": line.kv_connector if describe_own_connector(line) else store,
     }

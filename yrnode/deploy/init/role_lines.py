@@ -28,7 +28,7 @@ def read_role_lines(words: Sequence[str]) -> tuple[ServeLine, ServeLine]:
     """Return the lines of prefill and of decode. Raises UsageError."""
     commands = split_lines(words)
     if len(commands) != 2:
-        form = "-- vllm serve … -- vllm serve …"
+        form = "-- vllm serve … -- vllm serve …; on stdin, a line with only -- separates them"
         raise UsageError(f"--prefill needs two commands, one for each role, and got {len(commands)}; use {form}")
     lines = [_read_line(place, command) for place, command in zip(("first", "second"), commands, strict=True)]
     by_role = {line.role: line for line in lines}

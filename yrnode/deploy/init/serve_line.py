@@ -112,7 +112,17 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
                 lines.append([])
             has_command = True
         lines[-1].append(word)
-    return [line for line in lines if line]
+    lines = [line for line in lines if line]
+    if len(lines) > 1 and any(map(_is_other_block, lines)):
+        advice = f"leave out a proxy, and put a line with {LAUNCHER} below its template"
+        raise UsageError(f"a block after -- starts neither vllm serve nor a program of a KV pool; {advice}")
+    return lines
+
+
+def _is_other_block(words: Sequence[str]) -> bool:
+    """Whether the words are neither a `vllm serve` command nor only its arguments."""
+    text = " ".join(words).lstrip()
+    return not (QUOTED_COMMAND.search(text) or KV_TRANSFER_KEY in text or text.startswith(("-", "/")))
 
 
 def _is_launcher_block(words: Sequence[str]) -> bool:

@@ -3,7 +3,6 @@
 A difference is either in the table of intended.py, or it becomes an `unresolved` note.
 """
 
-import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -40,6 +39,7 @@ from yrnode.importer.proof.differences import SettingDifference, list_difference
 from yrnode.importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
 from yrnode.importer.proof.rank_changes import AT_EACH_START
 from yrnode.importer.proof.vllm_settings import read_config_file
+from yrnode.importer.script_paths import explain_relative_path
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
@@ -55,15 +55,6 @@ MAX_VALUE_LENGTH = 200
 _OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
 """Such as a virtual environment."""
 FILE_NAME = "cluster.yaml"
-_RELATIVE_PATH = re.compile(
-    r"(^|[:= ])\.\.?/|(^|:)\.\.?(:|$)|^[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)$"
-)
-"""Also as a part of a search path, or of `--lora-modules name=path`."""
-_PATH_SETTING = re.compile(r"(?i)((?<!module_)(?<!model_)path|[-_.](dir|folder|home|root)|file|certs|chat-template)$")
-"""The guides export MODEL_PATH only for their own command, often with a name on a model hub."""
-_MODEL_SETTING = re.compile(r"--(.*\.)?(model|tokenizer)|--lora-modules")
-_BARE_PATH = re.compile(r"(?i)(?!(true|false|on|off|yes|no|none|null|auto|[0-9]+)$)[\w.][\w./+@-]*")
-_PATH_ADVICE = "each component runs in its own directory; use an absolute path"
 
 
 @dataclass
@@ -217,7 +208,7 @@ class _Comparison:
         """Report the settings that are equal as text, but may not have the same effect."""
         for name, value in script.settings.items():
             reason = (
-                _explain_relative_path(name, value, script.started) if rendered.settings.get(name) == value else ""
+                explain_relative_path(name, value, script.started) if rendered.settings.get(name) == value else ""
             )
             if reason and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
@@ -281,26 +272,6 @@ class _Comparison:
             self._proof.unintended += 1
             text = f"{rendered.started.text} on {rendered.started.address}"
             self._notes.unresolved.add(ALL_SCRIPTS, text, "no script starts this process; remove it, or accept it")
-
-
-def _explain_relative_path(name: str, value: str, process: StartedProcess) -> str:
-    """Return an empty string unless the value of this flag or variable seems to depend on the script's directory."""
-    words = [word.rpartition("=")[2] for word in value.split()] if name == "--lora-modules" else value.split(":")
-    paths = [] if "://" in value else list(filter(_BARE_PATH.fullmatch, words))
-    if _RELATIVE_PATH.search(value) or (paths and _PATH_SETTING.search(name)):
-        return f"is relative, but {_PATH_ADVICE}"
-    if _MODEL_SETTING.fullmatch(name) and not all(_is_hub_name(path, process) for path in paths):
-        return f"may be a relative path, but {_PATH_ADVICE}, unless it is a name on a model hub"
-    is_flag = name.startswith("--") and not name.endswith("name")
-    if is_flag and process.directory and any("/" in path for path in paths):
-        return f"may be a relative path, but {_PATH_ADVICE}"
-    return ""
-
-
-def _is_hub_name(path: str, process: StartedProcess) -> bool:
-    """Whether it has the form of `Qwen/Qwen3-8B`, and nothing indicates a folder of this name."""
-    folder = os.path.join(os.path.dirname(process.origin.file), path)
-    return path.count("/") == 1 and not path.endswith("/") and not process.directory and not os.path.isdir(folder)
 
 
 def _index_notes(notes: Iterable[ImportNote]) -> set[tuple[ScriptLine, str]]:

@@ -31,6 +31,7 @@ from yrnode.importer.shell.state import (
 from yrnode.importer.shell.word_parser import ScriptSyntaxError
 from yrnode.importer.shell.wrappers import SHELLS, UnwrappedCommand, find_inner_command, unwrap_command
 
+RUN_FOR_OUTPUT = "it is run for its output, which is not known; replace it with the value"
 _WRAPPER = "the cluster file has no key for words before a command, so they are left out"
 _SUDO = "sudo removes most exported variables, but the cluster file has them all; check them"
 _NOT_GIVEN = "this script is not among the files; import it too"
@@ -186,7 +187,7 @@ class CommandRunner:
         elif argv[1:2] and re.fullmatch(r"=[^= ]*", argv[1]):
             context.report_unread("bash runs this as a command; write NAME=value, without spaces around =")
         elif state.in_substitution and not state.in_background and find_serve_arguments(argv) is None:
-            context.report_unread("it is run for its output, which is not known; replace it with the value")
+            context.report_unread(RUN_FOR_OUTPUT)
         else:
             own_variables = tuple(name for name in state.hidden[-1] if state.get(name).exported)
             add_process(context, argv, own_variables, command.comment)

@@ -12,7 +12,15 @@ from pathlib import Path
 
 from yrnode.config import kv_pools
 from yrnode.config.cluster import Cluster
-from yrnode.config.kv_pools import CLIENT_VARIABLES, META_VARIABLE, MOONCAKE, Endpoint, Master, PoolFile
+from yrnode.config.kv_pools import (
+    CLIENT_VARIABLES,
+    MASTER_VARIABLE,
+    META_VARIABLE,
+    MOONCAKE,
+    Endpoint,
+    Master,
+    PoolFile,
+)
 from yrnode.config.layout import list_node_services
 from yrnode.config.ports import list_node_ports
 from yrnode.config.yaml import format_key_path
@@ -73,8 +81,9 @@ def _check_client(context: PreflightContext, pool: str, env: Mapping[str, str], 
     if not file.lends_memory and not has_provider:
         advice = "add the guide's standalone provider to services, unless it runs outside the cluster"
         yield _warn(f"{path} gives the pool no memory, and no service provides any", advice)
-    # That variable overrides the file.
-    if not (pool == MOONCAKE and "MOONCAKE_MASTER" in env):
+    if pool == MOONCAKE and MASTER_VARIABLE in env:
+        yield from _compare_with_master(context, pool, MASTER_VARIABLE, kv_pools.parse_endpoint(env[MASTER_VARIABLE]))
+    else:
         yield from _compare_with_master(context, pool, path, file.master)
 
 
