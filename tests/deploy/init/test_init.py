@@ -17,8 +17,8 @@ from yrnode.config.load import load_cluster
 from yrnode.deploy.hosts.node_paths import list_node_paths
 from yrnode.deploy.init.draft import advise_flags, name_nodes
 from yrnode.deploy.init.example_file import fill_example
+from yrnode.deploy.init.group_sets import form_group_sets
 from yrnode.deploy.init.host_names import expand_hosts
-from yrnode.deploy.init.pools import form_pools
 from yrnode.deploy.init.recommendation import Choices, choose_addresses, name_model, write_recommendation
 from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.deploy.on_host.inspection import parse_for_host
@@ -38,8 +38,8 @@ def recommend(count, host=HOST, no_cache="", words="", **flags):
     nodes = {f"h{n}": {"address": f"10.0.0.{n + 1}"} for n in range(count)}
     choices = Choices("prod", MODEL, lines=[read_serve_line(shlex.split(words))], **flags)
     surveys = dict.fromkeys(nodes, host)
-    pools = form_pools(surveys, choices.lines, (), choices.spares)
-    return parse_for_host(write_recommendation(nodes, surveys, choices, pools, no_cache))
+    group_sets = form_group_sets(surveys, choices.lines, (), choices.spares)
+    return parse_for_host(write_recommendation(nodes, surveys, choices, group_sets, no_cache))
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tests.support.commands import call_yrnode
 from tests.support.ssh_site import VENV
 from tests.support.waiting import wait_until
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.deploy.init.pools import form_pools
+from yrnode.deploy.init.group_sets import form_group_sets
 from yrnode.deploy.init.recommendation import Choices, write_recommendation
 from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.deploy.on_host.inspection import parse_for_host
@@ -40,8 +40,8 @@ def vllm(tmp_path):
 def write_file(block, vllm="/opt/vllm", address="127.0.0.1"):
     choices = Choices("prod", "/m", lines=[read_serve_line([f"{block}\n{SERVE}"])])
     surveys = {"h0": replace(HOST, programs={"vllm": vllm})}
-    pools = form_pools(surveys, choices.lines, (), ())
-    return write_recommendation({"h0": {"address": address}}, surveys, choices, pools, "a test")
+    group_sets = form_group_sets(surveys, choices.lines, (), ())
+    return write_recommendation({"h0": {"address": address}}, surveys, choices, group_sets, "a test")
 
 
 def get_rank_env(text):

@@ -20,8 +20,8 @@ from yrnode.deploy.hosts.fleet import HostsFailed, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.node_paths import list_node_paths
 from yrnode.deploy.init.example_file import fill_example
+from yrnode.deploy.init.group_sets import GroupSet, form_group_sets
 from yrnode.deploy.init.kv_pool_services import add_kv_pools, list_files
-from yrnode.deploy.init.pools import Pool, form_pools
 from yrnode.deploy.init.recommendation import Choices, choose_addresses, describe_own_connector, write_recommendation
 from yrnode.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
 from yrnode.deploy.on_host.survey import Survey, SurveyRequest, survey_host
@@ -78,17 +78,18 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
             "the parallel sizes are calculated from the weights, so finish their download, or pass --tensor-parallel"
         )
         raise HostsFailed((name, f"{survey.missing_weights}; {advice}") for name, survey in active.items())
-    pools = form_pools(surveys, choices.lines, choices.prefill, choices.spares)
-    write = partial(write_recommendation, nodes, surveys, choices, pools)
+    group_sets = form_group_sets(surveys, choices.lines, choices.prefill, choices.spares)
+    write = partial(write_recommendation, nodes, surveys, choices, group_sets)
     groups = _parse_draft(write("")).groups
-    notes = [_describe_sizes(pool, groups[pool.first_group]) for pool in pools]
-    notes += (note for pool in pools for note in pool.notes)
+    notes = [_describe_sizes(group_set, groups[group_set.first_group]) for group_set in group_sets]
+    notes += (note for group_set in group_sets for note in group_set.notes)
     notes += dict.fromkeys(line_notes)
     if choices.prefill:
-        notes += (f"{pool.name}: {note}" for pool in pools for note in _name_missing_flags(pool.line.args))
-        notes += _advise_variables(pools)
+        for group_set in group_sets:
+            notes += (f"{group_set.name}: {note}" for note in _name_missing_flags(group_set.line.args))
+        notes += _advise_variables(group_sets)
     else:
-        notes += advise_flags(groups[pools[0].first_group].args)
+        notes += advise_flags(groups[group_sets[0].first_group].args)
     connectors = "".join(map(describe_own_connector, choices.lines))
     if connectors or choices.pool_programs:
         text = write("" if "yuanrong" in connectors else "the connector of --kv-transfer-config")
@@ -98,14 +99,14 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     return _choose_cache(machines, write, notes, model)
 
 
-def _describe_sizes(pool: Pool, group: Group) -> str:
-    kind = f"{pool.name} group" if pool.line.has_role else pool.name
-    sizes = f"tensor_parallel is {pool.shape.tensor_parallel} ({pool.shape.note})"
+def _describe_sizes(group_set: GroupSet, group: Group) -> str:
+    kind = f"{group_set.name} group" if group_set.line.has_role else group_set.name
+    sizes = f"tensor_parallel is {group_set.shape.tensor_parallel} ({group_set.shape.note})"
     return f"{sizes}; a {kind} has the data-parallel size {get_data_parallel_size(group)}"
 
 
-def _advise_variables(pools: Sequence[Pool]) -> Iterator[str]:
-    if bare := [pool.name for pool in pools if not pool.line.env]:
+def _advise_variables(group_sets: Sequence[GroupSet]) -> Iterator[str]:
+    if bare := [group_set.name for group_set in group_sets if not group_set.line.env]:
         yield f"no variables for {' and '.join(bare)}: add those that the guide exports to the group's env"
 
 

@@ -15,9 +15,9 @@ from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.npu_copy import DIRECT_COPIES
 from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath
+from yrnode.deploy.init.group_sets import GroupSet
 from yrnode.deploy.init.kv_pool_blocks import PoolProgram
 from yrnode.deploy.init.pasted_variables import list_env_sources
-from yrnode.deploy.init.pools import Pool
 from yrnode.deploy.init.serve_line import ServeLine
 from yrnode.deploy.init.shape import Shape
 from yrnode.deploy.on_host.survey import Survey
@@ -87,18 +87,18 @@ def write_recommendation(
     nodes: Mapping[str, Mapping[str, str]],
     surveys: Mapping[str, Survey],
     choices: Choices,
-    pools: Sequence[Pool],
+    group_sets: Sequence[GroupSet],
     no_cache: str,
     *,
     loads_async: bool = False,
 ) -> str:
     """`no_cache`: the reason to leave the cache out. `loads_async`: for groups without a connector of their own."""
-    used = {host for pool in pools for hosts in pool.groups.values() for host in hosts}
+    used = {host for group_set in group_sets for hosts in group_set.groups.values() for host in hosts}
     active = [name for name in nodes if name in used]
     first = surveys[active[0]]
     cache_gb = max(1, int(min(survey.memory_bytes for survey in surveys.values()) * CACHE_SHARE) >> 30)
     store = {} if no_cache else _build_store(loads_async)
-    copy_env = {} if no_cache else _choose_copy_variables(pools)
+    copy_env = {} if no_cache else _choose_copy_variables(group_sets)
     commands = [*(line.commands for line in choices.lines), *(p.process.commands for p in choices.pool_programs)]
     data = {
         "cluster": choices.name,
@@ -111,8 +111,8 @@ def write_recommendation(
         "etcd": {"nodes": active[: 3 if len(active) >= 3 else 1], "tls": str(CERTS_DIR)} if len(nodes) > 1 else {},
         "datasystem": False if no_cache else {"shared_memory": f"{cache_gb}GB", "node_timeout": "55s"},
         "notify": build_notify(choices.receivers),
-        "router": _build_router(active[:3], choices.address, pools),
-        "groups": {pool.first_group: _build_group(pool, first, choices.model, store) for pool in pools},
+        "router": _build_router(active[:3], choices.address, group_sets),
+        "groups": {each.first_group: _build_group(each, first, choices.model, store) for each in group_sets},
     }
     comments: dict[KeyPath, str] = {
         ("deploy", "image"): "after a change, yrnode deploy performs a rolling update",
@@ -125,11 +125,11 @@ def write_recommendation(
         **{("env", name): "as in the datasystem's guide" for name in copy_env},
         ("router", "address"): "virtual IP for all clients, with failover between the routers",
         ("router", "kind"): "requests wait through a fault, and streams continue",
-        **{("groups", pool.first_group, "tensor_parallel"): pool.shape.note for pool in pools},
+        **{("groups", group_set.first_group, "tensor_parallel"): group_set.shape.note for group_set in group_sets},
     }
     text = write_yaml(_drop_empty(data), comments)
-    for pool in pools:
-        text = _append_copies(text, pool)
+    for group_set in group_sets:
+        text = _append_copies(text, group_set)
     return HEADER + text
 
 
@@ -142,14 +142,14 @@ def _build_store(loads_async: bool) -> dict[str, Any]:
     return {"ascend_store": _drop_empty(store), "extra": {FAILURE_POLICY: "fail"}}
 
 
-def _choose_copy_variables(pools: Sequence[Pool]) -> dict[str, str]:
+def _choose_copy_variables(group_sets: Sequence[GroupSet]) -> dict[str, str]:
     """A guide that tunes the copies between host and NPU may rely on the default policy."""
-    names = (name for pool in pools for name in (*pool.line.env, *pool.line.unset))
+    names = (name for group_set in group_sets for name in (*group_set.line.env, *group_set.line.unset))
     return {} if any(map(_COPY_VARIABLE.fullmatch, names)) else DIRECT_COPIES
 
 
-def _build_router(nodes: Sequence[str], address: str, pools: Sequence[Pool]) -> dict[str, Any]:
-    lines = [pool.line for pool in pools]
+def _build_router(nodes: Sequence[str], address: str, group_sets: Sequence[GroupSet]) -> dict[str, Any]:
+    lines = [group_set.line for group_set in group_sets]
     router = {
         "nodes": nodes,
         "address": address,
@@ -157,34 +157,34 @@ def _build_router(nodes: Sequence[str], address: str, pools: Sequence[Pool]) -> 
         "port": None if lines[0].has_role else lines[0].port,
         "kind": "relay",
         "relay": next(({"tls": line.tls} for line in lines if line.tls), None),
-        **{pool.name if pool.line.has_role else "groups": list(pool.groups) for pool in pools},
+        **{each.name if each.line.has_role else "groups": list(each.groups) for each in group_sets},
     }
     return _drop_empty(router)
 
 
-def _append_copies(text: str, pool: Pool) -> str:
-    """Append the further groups of a pool, which differ from its first one only in their hosts."""
-    before, key, after = text.rpartition(f"\n  {pool.first_group}:")
-    text = f"{before}{key} &{pool.name}{after}"
-    for name, hosts in list(pool.groups.items())[1:]:
-        ranks = ", ".join(f"{format_value(host)}: {pool.shape.ranks}" for host in hosts)
+def _append_copies(text: str, group_set: GroupSet) -> str:
+    """Append the further groups of a set, which differ from its first one only in their hosts."""
+    before, key, after = text.rpartition(f"\n  {group_set.first_group}:")
+    text = f"{before}{key} &{group_set.name}{after}"
+    for name, hosts in list(group_set.groups.items())[1:]:
+        ranks = ", ".join(f"{format_value(host)}: {group_set.shape.ranks}" for host in hosts)
         own = f"ranks: {{{ranks}}}"
-        if devices := _assign_devices(hosts, pool.line, pool.shape):
+        if devices := _assign_devices(hosts, group_set.line, group_set.shape):
             own += f", devices: {format_value(devices)}"
-        text += f"  {name}: {{<<: *{pool.name}, {own}}}\n"
+        text += f"  {name}: {{<<: *{group_set.name}, {own}}}\n"
     return text
 
 
-def _build_group(pool: Pool, survey: Survey, model: str, store: Mapping[str, Any]) -> dict[str, Any]:
-    line, shape = pool.line, pool.shape
-    hosts = pool.groups[pool.first_group]
+def _build_group(group_set: GroupSet, survey: Survey, model: str, store: Mapping[str, Any]) -> dict[str, Any]:
+    line, shape = group_set.line, group_set.shape
+    hosts = group_set.groups[group_set.first_group]
     # Only the model's guide can tell what prefill and decode need.
-    added_flags = {} if line.has_role else _recommend_flags(pool, survey, model)
+    added_flags = {} if line.has_role else _recommend_flags(group_set, survey, model)
     group = {
         "ranks": dict.fromkeys(hosts, shape.ranks),
         "tensor_parallel": shape.tensor_parallel,
         "nodes_per_rank": shape.nodes_per_rank if shape.nodes_per_rank > 1 else None,
-        "mode": "headless" if pool.is_headless else None,
+        "mode": "headless" if group_set.is_headless else None,
         "role": line.role if line.has_role else None,
         "model": model,
         "devices": _assign_devices(hosts, line, shape),
@@ -192,22 +192,22 @@ def _build_group(pool: Pool, survey: Survey, model: str, store: Mapping[str, Any
         "rpc_port": line.rpc_port,
         "args": {**added_flags, **line.args},
         "env": line.env,
-        "per_rank": pool.build_rank_settings(),
+        "per_rank": group_set.build_rank_settings(),
         "unset": list(line.unset),
         "kv_connector": line.kv_connector if describe_own_connector(line) else store,
     }
     return _drop_empty(group)
 
 
-def _recommend_flags(pool: Pool, survey: Survey, model: str) -> dict[str, Any]:
-    line = pool.line
+def _recommend_flags(group_set: GroupSet, survey: Survey, model: str) -> dict[str, Any]:
+    line = group_set.line
     args: dict[str, object] = {
         "served-model-name": name_model(model),
         # A flag would override the length in vLLM's own file.
         "max-model-len": "auto" if survey.has_auto_length and CONFIG_FLAG not in line.args else None,
         "quantization": "ascend" if survey.is_quantized else None,
     }
-    if survey.has_experts and pool.shape.tensor_parallel > 1 and not line.is_sized:
+    if survey.has_experts and group_set.shape.tensor_parallel > 1 and not line.is_sized:
         args["enable-expert-parallel"] = True
     return _drop_empty({flag: value for flag, value in args.items() if f"no-{flag}" not in line.args})
 

@@ -11,7 +11,7 @@ from yrnode.deploy.on_host.survey import Survey
 
 
 @dataclass(frozen=True)
-class Pool:
+class GroupSet:
     """The equal groups that run one `vllm serve` line. `groups`: the hosts of each."""
 
     line: ServeLine
@@ -37,12 +37,12 @@ class Pool:
         return {rank: {"env": own[rank % len(own)]} for rank in ranks}
 
 
-def form_pools(
+def form_group_sets(
     surveys: Mapping[str, Survey], lines: Sequence[ServeLine], prefill: Sequence[str], spares: Sequence[str]
-) -> list[Pool]:
+) -> list[GroupSet]:
     """Form as many groups for each line as fit its hosts. If all hosts prefill, they also decode."""
     others = [host for host in surveys if host not in prefill and host not in spares] or prefill
-    pools = []
+    group_sets = []
     for given in lines:
         # Roles that share their hosts need their NPUs as they are given.
         fills_hosts = given.is_one_rank and others != prefill
@@ -55,8 +55,8 @@ def form_pools(
         # vLLM rejects a server for each rank of a model without experts.
         is_headless = has_several_ranks and not surveys[hosts[0]].has_experts
         notes = list(_describe_changes(line, shape, fills_hosts, is_headless))
-        pools.append(Pool(line, shape, groups, is_headless, notes))
-    return pools
+        group_sets.append(GroupSet(line, shape, groups, is_headless, notes))
+    return group_sets
 
 
 def _widen_to_host(line: ServeLine) -> ServeLine:
