@@ -156,7 +156,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Choices, example: str) -> Draft:
-    """`nodes`: by their names for ssh."""
+    """Connect to the hosts, and draft the file for them. `nodes`: the name of each node, by its ssh destination."""
     supplies = read_supplies(args)
     # This machine alone needs neither root nor a copy of yrnode.
     needs_copy = bool(any(nodes) or args.image or args.program)
@@ -172,7 +172,7 @@ def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Ch
 
 
 def _read_prefill_hosts(args: argparse.Namespace, hosts: Sequence[str], spares: Sequence[str]) -> list[str]:
-    """--hosts may have all hosts, or only those of decode. Anything in between is probably a typo."""
+    """Return the hosts of --prefill. --hosts must have all of them or none; anything else is probably a typo."""
     if args.prefill is None:
         return []
     if args.example:

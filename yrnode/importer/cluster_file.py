@@ -59,7 +59,7 @@ class ImportResult:
     notes: ImportNotes
     next_steps: list[str]
     processes: list[StartedProcess]
-    """All that the scripts start, unchanged by the conversion, so that the proof is independent of it."""
+    """The processes that the scripts start, unchanged by the conversion, so that the proof is independent of it."""
 
 
 def import_scripts(files: Sequence[str], deployment: str | None = None) -> ImportResult:

@@ -23,7 +23,7 @@ ETCD_MEMBERS = 3
 
 @dataclass
 class ServiceSections:
-    """Builds both sections. That may add nodes, notes and comments."""
+    """A builder of the sections `etcd` and `datasystem`. It may add nodes, notes and comments."""
 
     contents: ScriptContents
     nodes: NodeDrafts
@@ -121,7 +121,7 @@ class ServiceSections:
 
 
 def _uses_datasystem(server: ServeCommand) -> bool:
-    """Its backend and its connector are both named yuanrong."""
+    """Whether the server has a variable of the datasystem, or a backend or connector named yuanrong."""
     has_variables = bool(server.env.keys() & {"DS_WORKER_ADDR", "YR_CONFIG_PATH"})
     return has_variables or any("yuanrong" in str(v).lower() for k, v in server.args.items() if k.startswith("kv-"))
 

@@ -86,7 +86,10 @@ class GroupEntry:
         self._by_node = group_pairs((nodes.assign(server.process).name, server) for server in servers)
 
     def build(self, datasystem: Mapping[str, Any], connectors: YamlTable) -> YamlTable:
-        """`datasystem`: that section of the file. `connectors`: `kv_connector`, which replaces vLLM's flag."""
+        """Build the group's entry.
+
+        `datasystem`: that section of the file. `connectors`: `kv_connector`, which replaces vLLM's flag.
+        """
         head = self._servers[0]
         self._check_consistency()
         args = {server: self._list_args(server, bool(connectors)) for server in self._servers}
@@ -236,7 +239,7 @@ def convert_group_connectors(
 
 
 def _convert_common(servers: Sequence[ServeCommand]) -> ConnectorSettings | None:
-    """Return None unless all servers have the same connectors."""
+    """Convert the connectors of the servers, or return None unless all have the same."""
     first = convert_connectors(servers[0].transfer_config)
     for server in servers:
         own = convert_connectors(server.transfer_config)
@@ -261,7 +264,7 @@ def _report_lookup_port(servers: Sequence[ServeCommand], notes: ImportNotes) -> 
 
 
 def _compare_widths(heads: Sequence[ServeCommand], notes: ImportNotes) -> None:
-    """Mooncake splits the blocks by the `tp_size` of both roles."""
+    """Add a note if Mooncake's `tp_size` of a role matches no group. It splits the blocks by both sizes."""
     for role, side in _SIDES.items():
         actual = {str(head.tensor_parallel) for head in heads if head.role == role}
         for head in heads if actual else ():

@@ -21,18 +21,18 @@ _MOONCAKE_KEYS = {"kv_port", "kv_connector_module_path"}
 _STORE = "AscendStoreConnector"
 _MOONCAKE = "MooncakeConnectorV1"
 _MOONCAKE_NAMES = (_MOONCAKE, "MooncakeConnectorV2", "MooncakePullConnector")
-"""Any other connector stays a flag, unchanged."""
+"""The connectors that `kv_connector.mooncake` can express. Any other stays a flag, unchanged."""
 _ROLES = {"kv_both": "both", "kv_producer": "producer", "kv_consumer": "consumer"}
 
 
 @dataclass
 class ConnectorSettings:
     role: str
-    """both, producer or consumer."""
+    """The role: both, producer or consumer."""
     keys: dict[str, Any] = field(default_factory=dict)
     """The value of `kv_connector`."""
     lookup_port: str = ""
-    """`lookup_rpc_port`, which yrnode sets itself."""
+    """The value of `lookup_rpc_port`, which yrnode sets itself."""
     sizes: tuple[Any, Any] = (None, None)
     """Mooncake's sizes of the prefill and the decode group, which yrnode derives from the groups."""
 

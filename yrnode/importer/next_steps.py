@@ -15,7 +15,7 @@ def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
 
 
 def list_router_steps(router: YamlTable) -> list[str]:
-    """`router`: that section of the file."""
+    """List the remaining steps for a proxy between prefill and decode. `router`: that section of the file."""
     if "decode" not in router:
         return []
     if "relay" in router:
@@ -33,7 +33,10 @@ def list_router_steps(router: YamlTable) -> list[str]:
 
 
 def list_next_steps(etcd: YamlTable) -> list[str]:
-    """`etcd`: that section of the file. Each step ends with its command, if it has one."""
+    """List the steps from the written file to a running cluster.
+
+    `etcd`: that section of the file. Each step ends with its command, if it has one.
+    """
     steps = []
     if len(members := etcd.get("nodes", ())) > 1:
         steps.append(f"install etcd on {', '.join(members)}; {SEVERAL_MEMBERS}")

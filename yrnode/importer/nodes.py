@@ -19,7 +19,7 @@ _LETTERS = {"producer": "p", "consumer": "d"}
 class NodeDraft:
     name: str
     address: str
-    """Empty if unknown."""
+    """The node's address, or an empty string if it is not known."""
     source: ScriptLine
     """The first command that runs on it."""
     nic: str = ""
@@ -75,7 +75,7 @@ class NodeDrafts(list[NodeDraft]):
         return self._by_place[address]
 
     def complete_address(self, hosts: Iterable[str]) -> None:
-        """If a single address is missing, and a single one of these hosts is no node, it is this one."""
+        """Give the only node without an address the only one of these hosts that no node has."""
         free = {host for host in hosts if is_address(host) and host not in self._by_place}
         unknown = [node for node in self if not node.address]
         if len(unknown) == len(free) == 1:

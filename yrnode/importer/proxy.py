@@ -34,7 +34,7 @@ _PROXY_NAME = re.compile(r"proxy|router|gateway|balanc|(?<![a-z])lb(?![a-z])")
 class ProxyCommand:
     process: StartedProcess
     kind: str
-    """`router.kind`."""
+    """The value of `router.kind`."""
     script: str
     host: str
     port: int

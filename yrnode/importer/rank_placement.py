@@ -50,7 +50,7 @@ class _Placement:
             self._by_origin[process.origin] = ""
 
     def get(self, process: StartedProcess) -> str:
-        """Return an empty string if the address is not known."""
+        """Return the address of the process's node, or an empty string if it is not known."""
         return process.address or self._by_id.get(id(process)) or self._by_origin.get(process.origin, "")
 
     def use_proxy_lists(self, notes: ImportNotes) -> None:
@@ -68,7 +68,7 @@ class _Placement:
                 notes.unresolved.add(process.origin, f"node of rank {process.launch.first_rank}", reason)
 
     def use_folders(self) -> None:
-        """If the scripts are in several folders, a proxy or service runs on the only node of its folder."""
+        """Place a proxy or service on the only node of its folder, if the scripts are in several folders."""
         by_folder = defaultdict(set)
         for origin, address in self._by_origin.items():
             by_folder[os.path.dirname(origin.file)].add(address)
@@ -106,7 +106,10 @@ def _sort_by_group(servers: Iterable[ServeCommand]) -> list[ServeCommand]:
 def _match_backends(
     servers: Sequence[ServeCommand], backends: Sequence[HostPort]
 ) -> Iterable[tuple[ServeCommand, str]]:
-    """A proxy lists all servers in order, or all nodes. A port that is used once identifies a server, too."""
+    """Pair the servers with their hosts among a proxy's backends.
+
+    A proxy lists all servers in order, or all nodes. A port that is used once identifies a server, too.
+    """
     if [server.port for server in servers] == [port for _, port in backends]:
         return zip(servers, (host for host, _ in backends), strict=True)
     ports = Counter(server.port for server in servers)

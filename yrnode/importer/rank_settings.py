@@ -24,7 +24,7 @@ _RESERVED_PREFIXES = ("YRNODE_", "ETCD_", "ETCDCTL_")
 _DEFAULT_ARGS = {"enable-server-load-tracking": True, "enable-mfu-metrics": True, "shutdown-timeout": "10"}
 _CLIENT_LOGS = "DATASYSTEM_CLIENT_LOG_DIR"
 _UNKNOWN_KEY = f"$UNKNOWN_{secrets.token_hex(16)}"
-"""Nobody can guess it, and its $ gets a warning until the user replaces it."""
+"""A random API key in place of an unknown one. Its $ gets a warning until the user replaces it."""
 _REPLACED_KEY = (
     "the file cannot have this key, so it has a random one; export the key in a script of env_from instead"
 )

@@ -27,7 +27,10 @@ class RayCluster:
 def find_ray_clusters(
     services: Sequence[StartedProcess], groups: Sequence[list[ServeCommand]], notes: ImportNotes
 ) -> list[RayCluster]:
-    """A group whose rank Ray spreads gets a part for each further node."""
+    """Find each Ray cluster with its daemons and the groups that use it.
+
+    A group whose rank Ray spreads gets a part for each further node.
+    """
     heads = [process for process in services if name_service(process.argv) == RAY_HEAD]
     by_head = defaultdict(list, {head.address or str(head.origin): [head] for head in heads})
     for worker in (process for process in services if name_service(process.argv) == RAY_WORKER):

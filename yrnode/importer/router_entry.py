@@ -64,7 +64,10 @@ class RouterEntry:
     comments: dict[KeyPath, str]
 
     def build(self, proxies: Sequence[ProxyCommand], groups: Mapping[str, list[str]]) -> YamlTable:
-        """`proxies`: replicas of one proxy. `groups`: their names, by the key of `router`."""
+        """Build the `router` section.
+
+        `proxies`: replicas of one proxy. `groups`: their names, by the key of `router`.
+        """
         proxy = proxies[0]
         names = [self.nodes.assign_or_guess(found.process, "router.node", self.notes).name for found in proxies]
         section = {

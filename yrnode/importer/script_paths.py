@@ -9,9 +9,9 @@ from yrnode.importer.model.started_process import StartedProcess
 _RELATIVE_PATH = re.compile(
     r"(^|[:= ])\.\.?/|(^|:)\.\.?(:|$)|^[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)$"
 )
-"""Also as a part of a search path, or of `--lora-modules name=path`."""
+"""A relative path, also as a part of a search path, or of `--lora-modules name=path`."""
 _PATH_SETTING = re.compile(r"(?i)((?<!module_)(?<!model_)path|[-_.](dir|folder|home|root)|file|certs|chat-template)$")
-"""The guides export MODEL_PATH only for their own command, often with a name on a model hub."""
+"""The name of a setting with a path. The guides' MODEL_PATH is none: it often has a name on a model hub."""
 _MODEL_SETTING = re.compile(r"--(.*\.)?(model|tokenizer)|--lora-modules")
 _BARE_PATH = re.compile(r"(?i)(?!(true|false|on|off|yes|no|none|null|auto|[0-9]+)$)[\w.][\w./+@-]*")
 _PATH_ADVICE = "each component runs in its own directory; use an absolute path"
@@ -33,7 +33,7 @@ def find_local_file(path: str, process: StartedProcess) -> str | None:
 
 
 def explain_relative_path(name: str, value: str, process: StartedProcess) -> str:
-    """Return an empty string unless the value of this flag or variable seems to depend on the script's directory."""
+    """Return a warning if a flag's or variable's value seems to depend on the script's directory."""
     words = [word.rpartition("=")[2] for word in value.split()] if name == "--lora-modules" else value.split(":")
     paths = [] if "://" in value else list(filter(_BARE_PATH.fullmatch, words))
     if _RELATIVE_PATH.search(value) or (paths and _PATH_SETTING.search(name)):

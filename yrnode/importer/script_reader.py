@@ -19,12 +19,12 @@ _NOT_NEEDED = {
     "dscli": {"stop": STOPPED},
     "ray": {"stop": STOPPED, "status": CHECKED, "list": CHECKED},
 }
-"""By program and subcommand, why yrnode does without it."""
+"""The reason why yrnode does not need a command, by program and subcommand."""
 
 
 @dataclass
 class ScriptContents:
-    """What the files start."""
+    """The processes that the scripts start, by kind."""
 
     servers: list[vllm.ServeCommand] = field(default_factory=list)
     etcds: list[etcd_and_worker.EtcdCommand] = field(default_factory=list)
@@ -43,7 +43,7 @@ class ScriptContents:
 
 
 def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> ScriptContents:
-    """A process that becomes no component gets a note."""
+    """Sort the processes by their kind of component. One that becomes no component gets a note."""
     contents = ScriptContents()
     others = []
     for process in processes:
@@ -88,7 +88,10 @@ def _explain_needless(process: StartedProcess) -> str:
 def _report_lost_variables(
     without_env: Sequence[StartedProcess], with_env: Sequence[StartedProcess], notes: ImportNotes
 ) -> None:
-    """A script's variables may be meant for another of its commands, unless they stand in front of this one."""
+    """Add notes for the variables and sourced scripts of processes whose section has no `env`.
+
+    A script's variables may be meant for another of its commands, unless they stand in front of this one.
+    """
     shared_origins = {process.origin.file for process in with_env}
     for process in without_env:
         is_alone = process.origin.file not in shared_origins

@@ -43,7 +43,10 @@ def format_command(process: StartedProcess, notes: ImportNotes) -> list[str]:
 
 
 def choose_check(process: StartedProcess, master: Master | None, taken: Container[int | None]) -> str:
-    """Return an empty string if no port is known. `taken`: the ports of others, which a master's check avoids."""
+    """Choose the `check` of a service, or an empty string if no port is known.
+
+    `taken`: the ports of others, which a master's check avoids.
+    """
     if master is None:
         port = services.find_port(process)
         host = LOOPBACK if is_loopback(services.find_listen_host(process)) else ADDRESS_PLACEHOLDER
@@ -60,7 +63,7 @@ class ServiceEntries:
     notes: ImportNotes
     comments: dict[KeyPath, str]
     served_ports: Set[int | None]
-    """Those of the servers and proxies."""
+    """The ports of the servers and proxies."""
     entries: YamlTable = field(default_factory=dict)
 
     def add_service(self, process: StartedProcess) -> None:
@@ -115,7 +118,7 @@ class ServiceEntries:
             self.comments["services", key] = "add the check that yrnode check names on its node"
 
     def _list_dependent_groups(self, process: StartedProcess) -> list[str]:
-        """The groups that use a KV pool, name the service's port, or start after it in the same script."""
+        """List the groups that use a KV pool, name the service's port, or start after it in its script."""
         if services.name_service(process.argv) in services.POOL_SERVICES:
             return [name for name, (head, *_) in self.groups.items() if head.transfer_config] or list(self.groups)
         mention = re.compile(rf":{services.find_port(process)}\b")

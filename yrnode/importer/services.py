@@ -25,7 +25,7 @@ _DEFAULT_PORTS = {
 _PORT_FLAGS = ("port", "rpc_port", "rpc-port", "http-port", "listen-port")
 _LISTEN_FLAGS = ("listen", "listen-address", "web.listen-address", "bind")
 _NO_SERVICES = ("vllm", *ENGINES, "systemctl", "service", "ssh", "bash", "sh", "etcd", "dscli")
-"""They end, or start a process elsewhere."""
+"""The programs that are not services, because they exit or start a process elsewhere."""
 
 
 def name_service(argv: Sequence[str]) -> str:
@@ -39,7 +39,10 @@ def name_service(argv: Sequence[str]) -> str:
 
 
 def is_service(process: StartedProcess, served_ports: Set[int | None]) -> bool:
-    """`served_ports`: those of the servers and proxies. A command that names one of them is a client."""
+    """Whether the process seems to keep running as a service.
+
+    `served_ports`: those of the servers and proxies. A command that names one of them is a client.
+    """
     name = name_service(process.argv)
     if name in _NO_SERVICES or process.argv[0].endswith(".sh") or {"--help", "--version"} & set(process.argv):
         return False
@@ -83,5 +86,5 @@ def find_listen_host(process: StartedProcess) -> str:
 
 
 def _parse_flags(argv: Sequence[str]) -> ParsedFlags:
-    """Programs in C++ and Go accept their flags with one dash, too."""
+    """Parse the flags, also those with one dash, which programs in C++ and Go accept."""
     return ParsedFlags([f"-{word}" if re.match(r"-[a-z]{2}", word) else word for word in argv])

@@ -47,7 +47,7 @@ class ServeCommand:
     """None if it is headless."""
     tensor_parallel: int = 1
     head_address: str = ""
-    """`--data-parallel-address`."""
+    """The value of `--data-parallel-address`."""
     rpc_port: int | None = None
     role: str = "both"
     """producer, consumer or both."""
@@ -59,7 +59,7 @@ class ServeCommand:
 
     @property
     def program(self) -> str:
-        """`vllm`. For `python -m`, that of the same environment."""
+        """The path of `vllm`. For `python -m`, it is that of the same environment."""
         first = self.process.argv[0]
         return os.path.join(os.path.dirname(first), "vllm") if is_python(first) else first
 
@@ -75,7 +75,7 @@ class ServeCommand:
 
     @property
     def rank_width(self) -> int:
-        """How many devices one rank needs on all its nodes."""
+        """The number of devices that one rank needs on all its nodes."""
         return self.tensor_parallel * prod(parse_number(self.args.get(flag)) or 1 for flag in PARALLEL_FLAGS)
 
     @property

@@ -26,7 +26,7 @@ _PLAIN_TEXT = re.compile(r"(--)?[A-Za-z0-9_/][A-Za-z0-9_./@%+=:-]*(?<!:)")
 _YAML_1_1_BOOLEAN = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)
 _OWN_FLAG_DEPTH = len(("groups", "name", "nodes", "node", "args", "flag"))
 _TEXT_SECTIONS = ("env", "args")
-"""Their values become text, so that numbers need no quotes."""
+"""The sections whose values become text, so that numbers need no quotes."""
 
 
 def write_yaml(data: Mapping[str, Any], comments: Mapping[KeyPath, str]) -> str:
@@ -45,14 +45,14 @@ def write_yaml(data: Mapping[str, Any], comments: Mapping[KeyPath, str]) -> str:
 
 
 def _escape_look_alike(char: str) -> str:
-    """yrnode would replace or reject a no-break space, a full-width colon and the like."""
+    """Escape a no-break space, a full-width colon and the like, which yrnode would replace or reject."""
     if char.isalpha() and unicodedata.is_normalized("NFKC", char):
         return char
     return f"\\u{ord(char):04X}" if ord(char) <= 0xFFFF else f"\\U{ord(char):08X}"
 
 
 def _share_tables(groups: Mapping[str, Any], key: str) -> None:
-    """A group whose table is mostly that of an earlier one gets `<<: *anchor` and its differences."""
+    """Give a group whose table is mostly that of an earlier one `<<: *anchor` and only its differences."""
     bases: list[tuple[str, CommentedMap]] = []
     for name, group in groups.items():
         table = group.get(key, {})

@@ -40,7 +40,7 @@ _FLAGS_OF_GUIDE = {
     ("reasoning-parser",): "a model's reasoning stays in the text of its response",
     ("trust-remote-code",): "a model that needs its own Python code does not start; add it only if you trust that",
 }
-"""Only the model's guide can name these. Each has the consequence of leaving it out."""
+"""The flags that only the model's guide can provide, each with the consequence of leaving it out."""
 
 
 @dataclass(frozen=True)
@@ -51,14 +51,14 @@ class Draft:
 
 
 def name_nodes(targets: Sequence[str]) -> list[str]:
-    """The short host names, or else numbers."""
+    """Name the nodes by their short host names, or by numbers if those are invalid or not unique."""
     names = [re.split("[.:]", re.split("[@/]", target)[-1])[0] for target in targets]
     is_usable = all(re.fullmatch(r"[A-Za-z][\w-]{0,62}", name) and name not in RESERVED_NAMES for name in names)
     return names if is_usable and len(set(names)) == len(names) else [f"n{n + 1}" for n in range(len(names))]
 
 
 def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str) -> Draft:
-    """`example`: its text, if the operator has named one."""
+    """Survey the hosts, write a file for them, and check it there. `example`: the text of --example, if any."""
     surveys = run_on_all(machines, lambda machine: _survey_machine(machine, choices))
     addresses = choose_addresses(surveys, {m.name: m.connection.address for m in machines}, choices.address)
     nodes = {name: {"address": address} for name, address in addresses.items()}
@@ -153,7 +153,7 @@ def _warn_of_untested(cluster: Cluster, release: str, model: ModelDescription) -
 
 
 def _create_reader(cluster: Cluster, model: ModelDescription) -> ModelReader:
-    """Only the groups' model was surveyed, and no other directory that a flag may name."""
+    """Create a reader that describes only the groups' model, because no other directory was surveyed."""
     directories = {group.model for group in cluster.groups.values()}
     return lambda directory: model if directory in directories else ModelDescription()
 
@@ -203,7 +203,7 @@ def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:
 
 
 def _parse_draft(text: str) -> Cluster:
-    """Raises UsageError without the number of a line, because there is no file to correct."""
+    """Parse the draft. Raises UsageError without a line number, because there is no file to correct."""
     try:
         return parse_for_host(text, "draft")
     except UsageError as e:
@@ -236,7 +236,7 @@ def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, In
 
 
 def _count_blockers(inspections: Mapping[str, Inspection]) -> Counter[str]:
-    """By the name of their check."""
+    """Count the blockers by the name of their check."""
     findings = [finding for inspection in inspections.values() for finding in inspection.findings]
     return Counter(f.name for f in (*findings, *compare_inspections(inspections)) if f.severity is Severity.BLOCKER)
 

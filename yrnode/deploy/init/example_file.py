@@ -41,7 +41,7 @@ def reject_misfits(example: Cluster, choices: Choices) -> None:
 
 
 def fill_example(text: str, nodes: Mapping[str, Mapping[str, str]], survey: Survey, choices: Choices) -> str:
-    """`nodes`: those of the example, and the spares."""
+    """Return the example's text with the hosts and choices. `nodes`: those of the example, and the spares."""
     example = parse_for_host(text)
     hosts = (nodes[name] for name in example.nodes)
     text = re.sub(
@@ -98,7 +98,7 @@ def _list_settings(example: Cluster, line: ServeLine) -> Iterator[tuple[tuple[st
 
 
 def _list_flags(group: Group, line: ServeLine) -> Iterator[tuple[str, object]]:
-    """`--no-FLAG` switches off the example's flag, instead of contradicting it."""
+    """List the flags for a group. `--no-FLAG` switches off the example's flag, instead of contradicting it."""
     for flag, value in line.args.items():
         positive = flag.removeprefix("no-")
         yield (positive, False) if positive != flag and positive in group.args else (flag, value)

@@ -19,7 +19,7 @@ class GroupSet:
     groups: Mapping[str, Sequence[str]]
     is_headless: bool
     notes: Sequence[str] = ()
-    """Where the groups differ from the line."""
+    """The ways in which the groups differ from the line."""
 
     @property
     def name(self) -> str:

@@ -44,7 +44,7 @@ class PoolProgram:
 
 
 def take_pool_programs(words: Sequence[str]) -> tuple[list[str], list[PoolProgram]]:
-    """Return the other words, and the programs. Raises UsageError."""
+    """Split the words into those for vLLM and the programs of a KV pool. Raises UsageError."""
     remaining: list[list[str]] = []
     programs: list[PoolProgram] = []
     for is_separator, found in itertools.groupby(words, "--".__eq__):
@@ -77,12 +77,12 @@ def _split_part(words: list[str]) -> tuple[list[str], list[PoolProgram]]:
 
 
 def _join_command(words: Sequence[str]) -> str:
-    """Through `env`, a variable in front of the command stays one although it is quoted."""
+    """Quote the words as one command. Through `env`, a variable in front stays one although it is quoted."""
     return shlex.join(("env", *repair_words(words)))
 
 
 def _read_block(text: str) -> list[PoolProgram]:
-    """Return nothing if the block is for vLLM, or starts no program of a pool."""
+    """Return the programs of a KV pool that the block starts, or none if it is for vLLM."""
     if QUOTED_COMMAND.search(text) or not _POOL_PROGRAM.search(text) or any(mark in text for mark in ("\0", *MARKS)):
         return []
     try:

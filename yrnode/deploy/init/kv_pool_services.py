@@ -61,7 +61,10 @@ def _choose_client_file(pool: str, choices: Choices) -> str:
 def add_kv_pools(
     text: str, cluster: Cluster, choices: Choices, files: Mapping[str, Mapping[str, PoolFile]]
 ) -> tuple[str, list[str]]:
-    """Return the new text, and notes. `files`: by node and path. Raises UsageError."""
+    """Add the pools' services and variables, and return the new text and notes.
+
+    `files`: the pools' files, by node and path. Raises UsageError.
+    """
     setups = list(list_cluster_setups(cluster))
     users = group_pairs((pool, s.group) for s in setups for pool in kv_pools.list_used_pools(s.connectors))
     for program in choices.pool_programs:
@@ -138,7 +141,7 @@ class _PoolSection:
             self.notes.append(f"service {name} has no check yet; once its ports are known, yrnode check names one")
 
     def _choose_master_node(self, process: StartedProcess) -> str:
-        """Take the node that the master's flags or the pool's files name, or else the first one."""
+        """Choose the node whose address the flags, variables or files give the master, or else the first one."""
         nodes = {
             node.address: name for name, node in self.cluster.nodes.items() if name not in self.cluster.spares.nodes
         }
@@ -148,7 +151,10 @@ class _PoolSection:
         return next((nodes[host] for host in named if host in nodes), next(iter(nodes.values())))
 
     def _move_http_port(self, process: StartedProcess, taken: set[int]) -> StartedProcess:
-        """Mooncake's default is among the usual ports of ranks, and no file of the pool names it."""
+        """Give mooncake_master another HTTP port if its default is taken.
+
+        That default is among the usual ports of ranks, and no file of the pool names it.
+        """
         master = kv_pools.describe_master(process.argv, process.env, {})
         is_default = "metrics_port" not in kv_pools.parse_mooncake_flags(process.argv)
         if not (self.pool == MOONCAKE and is_default and master and master.http and master.http.port in taken):
@@ -158,7 +164,10 @@ class _PoolSection:
         return replace(process, argv=(*process.argv, f"--metrics_port={port}"))
 
     def _add_providers(self, process: StartedProcess) -> None:
-        """A group waits only for the providers on its own nodes, so that a lost node does not delay the others."""
+        """Add a provider of memory on each node that runs ranks of the pool.
+
+        A group waits only for the providers on its own nodes, so that a lost node does not delay the others.
+        """
         host = kv_pools.parse_mooncake_flags(process.argv).get("host", "")
         if is_address(host):
             self.notes.append(
@@ -183,7 +192,7 @@ class _PoolSection:
 
 
 def _replace_host(argv: Sequence[str], host: str) -> list[str]:
-    """The same address with a port is that of the master, and stays."""
+    """Replace the host by the address placeholder. The same host with a port is the master, and stays."""
     return [
         word.removesuffix(host) + ADDRESS_PLACEHOLDER if word.rpartition("=")[2] == host else word for word in argv
     ]

@@ -37,14 +37,17 @@ _OWN_BLOCK = "a program of the KV pool needs a block of its own; put it after a 
 
 class PastedCommand(NamedTuple):
     servers: Sequence[StartedProcess]
-    """Those of a whole group if they have a `launch`, or else of one host. Their values may have unknown parts."""
+    """The servers of a whole group if they have a `launch`, or else of one host. Values may have unknown parts."""
     is_whole: bool
-    """False if the operator has given only flags."""
+    """Whether the operator has given a whole command, and not only flags."""
     notes: Sequence[str] = ()
 
 
 def read_pasted_command(words: Sequence[str]) -> PastedCommand:
-    """A single word is shell text, and several have already been split by the operator's shell. Raises UsageError."""
+    """Find the servers that the words start. Raises UsageError.
+
+    A single word is shell text, and several have already been split by the operator's shell.
+    """
     if any(mark in word for word in words for mark in ("\0", *MARKS)):
         raise UsageError("the input after -- is not text; pass the block of the model's guide")
     if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
@@ -169,7 +172,10 @@ def _list_servers(context: RunContext) -> list[StartedProcess]:
 
 
 def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], program: str) -> None:
-    """An unknown value is not rejected here, because it may be one that yrnode sets itself."""
+    """Raise UsageError if the program does not start, or if its command may have been misread.
+
+    An unknown value is not rejected here, because it may be one that yrnode sets itself.
+    """
     if not started and context.findings.unread:
         _reject(context.findings.unread[-1])
     if not started:

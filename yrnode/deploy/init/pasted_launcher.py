@@ -15,9 +15,9 @@ from yrnode.model.errors import UsageError
 
 LAUNCHER_CALL = re.compile(rf"(?m)^(?!.*\b(echo|printf) )[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\u2010-\u2015\\$]")
 _COMMAND_LINE = re.compile(r"(?:.*\\[^\S\n]*\n|.*\n(?=\s{0,200}--))*.*\n")
-"""With the lines that continue it, which in a guide may lack their backslash."""
+"""A line with the lines that continue it, which in a guide may lack their backslash."""
 _PREPARATION = re.compile(r"\s*(#|$|(\w+=|(export|unset|cd|source|\.|set|mkdir|chmod)\s)(?![\s\S]*\sserve\s))")
-"""Such lines above the call belong to it. The template's own lines end with its command or its loop."""
+"""A line that belongs to a call below it. The template's own lines end with its command or its loop."""
 
 
 def split_launcher(text: str) -> tuple[str, str]:

@@ -30,14 +30,17 @@ class FoldedRanks:
     own_env: Sequence[Mapping[str, str]]
     """The further variables of each server. Empty if there are none."""
     per_host: int
-    """How many ranks a launcher or a loop starts on one host, or else 0."""
+    """The number of ranks that a launcher or a loop starts on one host, or else 0."""
     devices: Sequence[int]
-    """Of one host. Empty if yrnode assigns them."""
+    """The NPUs of one host. Empty if yrnode assigns them."""
     notes: Sequence[str]
 
 
 def fold_ranks(servers: Sequence[StartedProcess], flags: Sequence[Mapping[str, object]]) -> FoldedRanks:
-    """`flags`: those of each server. Raises UsageError if the servers are not the ranks of one group."""
+    """Fold the servers into the settings of one group.
+
+    `flags`: those of each server. Raises UsageError if the servers are not the ranks of one group.
+    """
     launch = servers[0].launch
     count = launch.rank_count if launch else len(servers)
     has_rank = RANK_FLAG in flags[0]

@@ -29,7 +29,7 @@ _SHELL_SYNTAX = re.compile(r"""[$`<>|&;'"]""")
 _LITERAL = re.compile(r"""\\\S|'[^']*'|"(?:\\.|[^"\\$`])*\"""")
 _NEEDS_SHELL = re.compile(rf"{_SHELL_SYNTAX.pattern}|[#\\]|(?<![^\s=:])~")
 _CURLY_QUOTING = re.compile(r"[\u2018\u201c][^\u2018-\u201f]*[\s{[]")
-"""Around several words or JSON, such quotes cannot be part of a name."""
+"""A curly quote around several words or JSON, where it cannot be part of a name."""
 _OTHER_COMMAND = re.compile(r"\n([a-z]+ +(?!--)\S|[A-Z_]+=)")
 """A line such as `curl URL` or `KEY=VALUE`. An indented or single word continues a list of values instead."""
 _CONTINUATION = "\\\n"
@@ -70,7 +70,10 @@ def split_plain_command(text: str) -> list[str] | None:
 
 
 def describe_odd_characters(text: str) -> list[str]:
-    """Return notes about those outside quotes. They may be part of a name, or damage from a web page."""
+    """Return a note about an invisible character or a curly quote outside quotes.
+
+    It may be part of a name, or damage from a web page.
+    """
     found = _MISLEADING.search(_QUOTED.sub("", clean_text(text)))
     if not found:
         return []
@@ -148,7 +151,10 @@ def _continues_command(previous: str, word: str) -> bool:
 
 
 def _repair_part(found: re.Match[str]) -> str:
-    """For bash, a placeholder would be two redirections, and a backslash in single quotes a part of the JSON."""
+    """Mark a placeholder, or join the lines inside single quotes.
+
+    For bash, a placeholder would be two redirections, and a backslash in single quotes a part of the JSON.
+    """
     if found[1]:
         return mark_unknown(PLACEHOLDER, found[1].replace(" ", "_"))
     return found[0].replace("\\\n", " ") if found[0].startswith("'") else found[0]

@@ -21,14 +21,14 @@ from yrnode.model.errors import UsageError
 from yrnode.model.secrets import is_secret_name
 
 _PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP", "DS_WORKER_ADDR", "PROMETHEUS_MULTIPROC_DIR")
-"""They describe one server of the guide, and would be wrong for the others."""
+"""The variables that describe one server of the guide, and would be wrong for the others."""
 _PATH_LISTS = (*SEARCH_PATHS, "LD_PRELOAD")
 _FILE_TEST = re.compile(r"""(\[\[?|test) +-[defr] +["']?(?P<path>/[^\s"']+)["']?( +\]\]?)?""")
 _ENGINE_VARIABLE = re.compile(r"(VLLM|HCCL|PYTORCH_NPU|OMP)_\w+|TASK_QUEUE_ENABLE")
 
 
 def list_placement_variables(process: StartedProcess, removed_values: Collection[object]) -> list[str]:
-    """List those that yrnode sets for each host, and those that the block exports only to fill in such a value."""
+    """List the variables that yrnode sets for each host, and those that only fill in such a value."""
     env = process.env
     own = [name for name in _PLACEMENT_VARIABLES if name in env]
     values = {*removed_values, *map(env.get, own)}

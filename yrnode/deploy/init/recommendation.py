@@ -25,7 +25,7 @@ from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 
 CACHE_SHARE = 1 / 8
-"""Of a host's memory. The rest is for the ranks, and for the weights in the page cache."""
+"""The part of a host's memory for the cache. The rest is for the ranks, and the weights in the page cache."""
 HEADER = "# Written by yrnode init. After an edit, run yrnode deploy again.\n"
 _COPY_VARIABLE = re.compile(r"DS_(H2D|D2H|HOST_ACL|DEVICE_ACL)_\w+")
 
@@ -39,17 +39,20 @@ class Choices:
     address: str = ""
     spares: Sequence[str] = ()
     lines: Sequence[ServeLine] = (ServeLine(),)
-    """That of the replicas, or those of prefill and decode."""
+    """The line of the replicas, or the lines of prefill and decode."""
     receivers: Mapping[str, str] = field(default_factory=dict)
     deploy: Mapping[str, object] = field(default_factory=dict)
-    """That part of the cluster file."""
+    """The `deploy` section of the cluster file."""
     prefill: Sequence[str] = ()
     """The nodes that prefill."""
     pool_programs: Sequence[PoolProgram] = ()
 
 
 def name_model(directory: str) -> str:
-    """A snapshot in the cache of Hugging Face is named by a hash, and its repository `models--OWNER--NAME`."""
+    """Name the model after its directory, or after the repository of a Hugging Face snapshot.
+
+    Such a snapshot is named by a hash, and its repository `models--OWNER--NAME`.
+    """
     path = Path(directory)
     return path.parents[1].name.split("--", 2)[-1] if path.parent.name == "snapshots" else path.name
 
@@ -62,7 +65,10 @@ def describe_own_connector(line: ServeLine) -> str:
 
 
 def choose_addresses(surveys: Mapping[str, Survey], reached: Mapping[str, str], shared: str) -> dict[str, str]:
-    """By node. A subnet of all hosts is best: that of the `shared` address, or else the one that ssh `reached`."""
+    """Choose the address of each node, if possible in a subnet that all hosts have.
+
+    That is the subnet of the `shared` address, or else preferably the one that ssh has `reached`.
+    """
     candidates = []
     for network in (interface.network for interface in next(iter(surveys.values())).interfaces):
         found = {
@@ -92,7 +98,10 @@ def write_recommendation(
     *,
     loads_async: bool = False,
 ) -> str:
-    """`no_cache`: the reason to leave the cache out. `loads_async`: for groups without a connector of their own."""
+    """Return the text of the recommended cluster file.
+
+    `no_cache`: the reason to leave the cache out. `loads_async`: for groups without a connector of their own.
+    """
     used = {host for group_set in group_sets for hosts in group_set.groups.values() for host in hosts}
     active = [name for name in nodes if name in used]
     first = surveys[active[0]]
@@ -143,7 +152,10 @@ def _build_store(loads_async: bool) -> dict[str, Any]:
 
 
 def _choose_copy_variables(group_sets: Sequence[GroupSet]) -> dict[str, str]:
-    """A guide that tunes the copies between host and NPU may rely on the default policy."""
+    """Choose the policy for copies between host and NPU, unless a block tunes them.
+
+    Such a block may rely on the default policy.
+    """
     names = (name for group_set in group_sets for name in (*group_set.line.env, *group_set.line.unset))
     return {} if any(map(_COPY_VARIABLE.fullmatch, names)) else DIRECT_COPIES
 
@@ -230,7 +242,7 @@ def _drop_empty(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def format_value(value: object) -> str:
-    """As YAML on one line."""
+    """Format a value as YAML on one line."""
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{format_value(key)}: {format_value(item)}" for key, item in value.items()) + "}"
     return write_yaml({"key": [value]}, {}).strip().removeprefix("key: [").removesuffix("]")

@@ -62,7 +62,10 @@ def _get_transfer_config(line: ServeLine) -> Any:
 
 
 def _reject_other_connectors(line: ServeLine) -> None:
-    """An unknown connector may work, and the test at each start shows that."""
+    """Raise UsageError if the relay cannot connect the roles with the line's connectors.
+
+    An unknown connector is accepted: it may work, and the test at each start shows that.
+    """
     connectors = [connector for connector in list_connectors(_get_transfer_config(line)) if connector.name]
     if other := next((connector for connector in connectors if connector.own_proxy), None):
         need = f"it needs its own proxy (router.kind: {other.own_proxy})"
@@ -73,7 +76,10 @@ def _reject_other_connectors(line: ServeLine) -> None:
 
 
 def _convert_pair(prefill: ServeLine, decode: ServeLine) -> tuple[ServeLine, ServeLine]:
-    """With `kv_connector`, Mooncake's sizes follow from the groups. Either both lines get it, or neither."""
+    """Convert the connectors of both lines to `kv_connector`, or of neither.
+
+    With that key, Mooncake's sizes follow from the groups. Without it, raise UsageError if they differ.
+    """
     difference = _describe_other_size(prefill, decode)
     converted_prefill, converted_decode = _convert_line(prefill), _convert_line(decode)
     if converted_prefill and converted_decode:
@@ -85,7 +91,7 @@ def _convert_pair(prefill: ServeLine, decode: ServeLine) -> tuple[ServeLine, Ser
 
 
 def _convert_line(line: ServeLine) -> ServeLine | None:
-    """Return None if `kv_connector` cannot express all of the line's connector."""
+    """Return the line with `kv_connector`, or None if that key cannot express all of its connector."""
     settings = convert_connectors(_get_transfer_config(line))
     if settings is None:
         return None
@@ -110,7 +116,10 @@ def _describe_other_size(*lines: ServeLine) -> str:
 
 
 def _reject_launcher_arguments(line: ServeLine) -> None:
-    """A key may contain a dollar sign, so only a whole value counts."""
+    """Raise UsageError for a value such as `$8`.
+
+    Only a whole value counts, because a key may contain a dollar sign.
+    """
     values = {f"--{flag}": value for flag, value in line.args.items()}
     values |= {**line.env, "the model": line.model, "the connector": line.kv_connector}
     for name, value in values.items():

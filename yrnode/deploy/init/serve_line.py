@@ -43,30 +43,30 @@ DECODE_CONTEXT_FLAG = "decode-context-parallel-size"
 ROLE_NAMES = {"both": "replica", "producer": "prefill", "consumer": "decode"}
 PAIR_ADVICE = "for prefill and decode, pass --prefill HOSTS and the commands of both roles"
 LAUNCHER_ARGUMENT = re.compile(r"\$(?:[1-9]|\{[1-9]\})")
-"""The guides' lines for prefill and decode are templates, which get their ports and sizes from a launcher."""
+"""A parameter such as `$2`, through which a guide's template gets a port or a size from its launcher."""
 LAUNCHER_ADVICE = f"add the guide's line with {LAUNCHER} below it"
 _TENSOR_ARGUMENT = re.compile(r"\$\{?7")
 _WHOLE_LAUNCHER_ARGUMENT = re.compile(rf'(?<![^\s"=]){mark_unknown(PARAMETER, "([1-9])")}(?![^\s"])')
 _CONNECTOR_SIZES = {"tensor-parallel-size": "tp_size", "data-parallel-size": "dp_size"}
 _PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
-"""These flags describe one server of the guide, and would be wrong on the other hosts."""
+"""The flags that describe one server of the guide, and would be wrong on the other hosts."""
 _RELATIVE_PATH = re.compile(r"(\.\.?|~)/.*|(?!template_)\w[\w./-]*\.(jinja2?|py|ya?ml|pem|crt|key)")
-"""vLLM finds its own chat templates by names that begin with `template_`."""
+"""A relative path. vLLM finds its own chat templates by names that begin with `template_`."""
 
 
 @dataclass(frozen=True)
 class ServeLine:
-    """What the operator's arguments demand. A number is 0 if they do not have it."""
+    """The settings that one `vllm serve` line demands. A number is 0 if the line does not have it."""
 
     model: str = ""
-    """It may have unknown parts, because --model can replace it."""
+    """The model, which may have unknown parts, because --model can replace it."""
     args: Mapping[str, Any] = field(default_factory=dict)
     """The flags that have no key in the cluster file."""
     env: Mapping[str, str] = field(default_factory=dict)
     rank_env: Sequence[Mapping[str, str]] = ()
     """The variables in which the ranks differ, from the first rank on. Further ranks repeat them."""
     commands: Mapping[str, str] = field(default_factory=dict)
-    """For `env_from`, by the variables through which `env` gets their outputs."""
+    """The commands for `env_from`, by the variables through which `env` gets their outputs."""
     unset: Sequence[str] = ()
     tensor_parallel: int = 0
     data_parallel: int = 0
@@ -82,7 +82,7 @@ class ServeLine:
     tls: Mapping[str, str] = field(default_factory=dict)
     role: str = "both"
     kv_connector: Mapping[str, Any] = field(default_factory=dict)
-    """That key of a prefill or decode group, if it has replaced `--kv-transfer-config`."""
+    """The group's `kv_connector` for prefill or decode, if it has replaced `--kv-transfer-config`."""
     notes: Sequence[str] = ()
 
     @property
@@ -130,13 +130,13 @@ def _is_launcher_block(words: Sequence[str]) -> bool:
 
 
 def _reject_unclear_end(word: str) -> None:
-    """A variable of the next command looks like a value of the last flag."""
+    """Raise UsageError if the word may be a value of the last flag, or the start of the next command."""
     if not QUOTED_COMMAND.search(word) and (word in LAUNCHERS or ASSIGNMENT.fullmatch(word)):
         raise UsageError("it is not clear where the second vllm serve command begins; put -- between the commands")
 
 
 def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLine:
-    """`has_role`: whether it must be for prefill or decode alone. Raises UsageError."""
+    """Read one command or block. `has_role`: whether it must be for prefill or decode alone. Raises UsageError."""
     try:
         return _read_line(words, has_role)
     except UsageError as e:
@@ -204,13 +204,16 @@ def _read_line(words: Sequence[str], has_role: bool) -> ServeLine:
 
 
 def reject_unknown(name: str, *values: str) -> None:
-    """The message has no value, because that may be a part of a key."""
+    """Raise UsageError if a value has unknown parts. The message omits it, because it may hold a key."""
     if not all(map(is_known, values)):
         raise UsageError(f"{name} after -- has a placeholder, or needs a shell; replace it with its value")
 
 
 def _restore_launcher_arguments(process: StartedProcess) -> StartedProcess:
-    """Write them as text, as in words that the operator has quoted. yrnode assigns the NPUs itself."""
+    """Turn parameters such as `$2` back into text, as in words that the operator has quoted.
+
+    The variable for the NPUs is removed if it has only a parameter, because yrnode assigns them.
+    """
     argv = tuple(_WHOLE_LAUNCHER_ARGUMENT.sub(r"$\1", word) for word in process.argv)
     env = {name: _WHOLE_LAUNCHER_ARGUMENT.sub(r"$\1", value) for name, value in process.env.items()}
     if _is_unfilled(env.get(DEVICES)):
@@ -257,7 +260,7 @@ def _complete_template(flags: ParsedFlags, role: str) -> list[str]:
 
 
 def _is_unfilled(value: object) -> bool:
-    """The operator's shell replaces a launcher's argument with nothing, unless the line is in quotes."""
+    """Whether the value is a launcher's argument, or what the operator's shell leaves of an unquoted one."""
     return value in (True, "") or bool(LAUNCHER_ARGUMENT.fullmatch(str(value)))
 
 
@@ -269,7 +272,10 @@ def _find_connector_sizes(flags: ParsedFlags, role: str) -> Mapping[str, object]
 
 
 def _format_args(flags: ParsedFlags) -> dict[str, Any]:
-    """JSON on one line stays as it is, except for the connector, which the cluster file takes only as a mapping."""
+    """Format the flags as `args` of a group.
+
+    JSON on one line stays as it is, except for the connector, which the cluster file takes only as a mapping.
+    """
     args: dict[str, Any] = {name: format_flag_value(value) for name, value in flags.items()}
     for name, value in flags.items():
         # As a string with escaped line breaks, it would be hard to edit.
@@ -295,7 +301,7 @@ def _pop_count(flags: ParsedFlags, name: str, lowest: int = 1) -> int:
 
 
 def _pop_certificate(flags: ParsedFlags) -> dict[str, str]:
-    """It is meant for the clients, which connect to the relay."""
+    """Remove the TLS flags, and return them as `tls` of the relay, to which the clients connect."""
     cert = flags.pop_text("ssl-certfile")
     key = flags.pop_text("ssl-keyfile")
     if other := next((name for name in flags if "ssl-" in name), None):

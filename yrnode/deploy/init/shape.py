@@ -28,7 +28,7 @@ class Shape:
 
 
 def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
-    """`surveys`: of the hosts for this line. The smallest one decides."""
+    """Choose the shape of one group. `surveys`: those of the line's hosts, of which the smallest decides."""
     npus = len(line.devices) or min(survey.npus for survey in surveys)
     npu_bytes = min(survey.npu_bytes for survey in surveys)
     weights = max(survey.weights_bytes for survey in surveys)
@@ -66,7 +66,10 @@ def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
 
 
 def _estimate_tensor_size(line: ServeLine, needed: int, most: int) -> int:
-    """Each stage of a pipeline has a part of the weights. Decode context parallelism divides the tensor's NPUs."""
+    """Estimate the tensor-parallel size from the NPUs that the weights need.
+
+    Each stage of a pipeline has a part of the weights. Decode context parallelism divides the tensor's NPUs.
+    """
     of_stage = _round_to_power(needed / int(line.args.get("pipeline-parallel-size", 1)))
     return max(min(of_stage, most), int(line.args.get(DECODE_CONTEXT_FLAG, 1)))
 

@@ -18,15 +18,15 @@ from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
 
 MAX_COMPLETE_LENGTH = 10_000
-"""Of any text. A `docker run` with 16 NPUs has about a tenth."""
+"""The longest text of a note. A `docker run` with 16 NPUs has about a tenth of it."""
 MAX_TEXT_LENGTH = 120
 MAX_TEXTS = 10
-"""In one line. The JSON has all of them in full."""
+"""The most texts in one printed line. The JSON has all of them in full."""
 _PASSWORD_OPTION = re.compile(
     r"""((?:sshpass|\blogin(?: \S+){0,8}?) -p ?|(?<!\S)(?:-u ?|--user[ =])["']?(?!\d+:\d+\b)[\w.@-]+:)"""
     r"""("[^"]*"|'[^']*'|\S+)"""
 )
-"""As in `curl -u name:password`. The names of these options do not tell that they hold one."""
+"""An option whose name does not show that it holds a password, as in `curl -u name:password`."""
 _QUOTED_ASSIGNMENT = re.compile(r"""(?<!\S)(["'])(\w+=[^"'\s]* [^"']*)\1""")
 
 
@@ -41,7 +41,7 @@ class ScriptLine(NamedTuple):
 
 
 ALL_SCRIPTS = ScriptLine("", 0)
-"""For notes that concern no particular script."""
+"""The source of notes that concern no particular script."""
 
 
 @dataclass(frozen=True)
@@ -77,11 +77,11 @@ class ImportNotes:
     """All notes of an import, by kind."""
 
     dropped: NoteList = field(default_factory=NoteList)
-    """Not needed with yrnode."""
+    """The parts of the scripts that are not needed with yrnode."""
     not_read: NoteList = field(default_factory=NoteList)
-    """Not understood."""
+    """The parts of the scripts that could not be converted."""
     unresolved: NoteList = field(default_factory=NoteList)
-    """For the user to decide."""
+    """The questions that the user must decide."""
     read: NoteList = field(default_factory=NoteList)
     """Files that were read although they were not given."""
 
@@ -90,9 +90,9 @@ class ImportNotes:
 
 
 def format_notes(kind: str, notes: Iterable[ImportNote], *, is_complete: bool = False) -> list[str]:
-    """Notes share a line if they have the same reason, and their scripts have the same name.
+    """Format the notes as lines. Notes share one if they have the same reason and script name.
 
-    Unless `is_complete`, the line has only the first texts, shortened.
+    Unless `is_complete`, a line has only the first texts, shortened.
     """
     similar = group_pairs(((os.path.basename(note.file), note.reason), note) for note in notes)
     return [f"{kind}: {_merge_notes(found, is_complete)}" for found in similar.values()]

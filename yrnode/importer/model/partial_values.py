@@ -32,7 +32,7 @@ _PLACEHOLDER_TEXT = re.compile(
 )
 _SERVER_LIST = re.compile(r"--(prefill|decode)r?([-_](host|port))?|--.*[-_](hosts|ports|urls)")
 _SWITCH = re.compile(r"--((enable|disable|no)-[^.]*|headless|enforce-eager|trust-remote-code|async-scheduling|.*-lb)")
-"""Behind another flag, an unknown word is read as its value. Either way it gets a note."""
+"""A flag without a value. Behind any other flag, an unknown word is read as its value. Both get a note."""
 
 
 def mark_unknown(kind: str, text: str) -> str:

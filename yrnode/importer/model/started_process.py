@@ -35,7 +35,7 @@ class RankLaunch:
 
     @property
     def rank_width(self) -> int:
-        """How many devices one rank gets."""
+        """The number of devices that one rank gets."""
         return self.tensor_parallel * self.prefill_context_parallel * self.pipeline_parallel
 
 
@@ -44,11 +44,11 @@ class StartedProcess:
     source: ScriptLine
     """Where its command is written."""
     argv: tuple[str, ...]
-    """Without wrappers such as nohup."""
+    """The command, without wrappers such as nohup."""
     env: Mapping[str, str] = field(default_factory=dict)
     """Exported variables, and those in front of the command."""
     address: str = ""
-    """Of its node: the name of the script's folder, or the comment above launch_online_dp.py. Empty if unknown."""
+    """The address of its node, from the script's folder or the comment above launch_online_dp.py. May be empty."""
     origin: ScriptLine = ScriptLine("", 0)  # noqa: RUF009  a tuple
     """The script that the operator runs, with the line if it is a call of launch_online_dp.py."""
     text: str = ""
@@ -72,7 +72,7 @@ class StartedProcess:
     used_variables: Set[str] = frozenset()
     """Variables that its script reads itself."""
     commands: Mapping[str, str] = field(default_factory=dict)
-    """Those of its script that `env_from` can run, in order, by the variables that get their outputs."""
+    """The commands of its script that `env_from` can run, in order, by the variables that get their outputs."""
     unread_parts: tuple[ImportNote, ...] = ()
     """Notes about its words, which matter only if it is imported."""
     launch: RankLaunch | None = None

@@ -15,12 +15,12 @@ from yrnode.importer.model.partial_values import is_further_argument
 from yrnode.model.grouping import group_pairs
 
 Settings: TypeAlias = dict[str, str]
-"""By the name of a flag or variable. Parts of a value may be unknown."""
+"""The values of flags and variables, by name. Parts of a value may be unknown."""
 SWITCHED_ON = "true"
 """The value of a flag that stands alone."""
 _FLAG = re.compile(r"--?[A-Za-z][^\s=]*(=.*)?", re.DOTALL)
 _TEXT_OR_NUMBER = (".kv_port", ".lookup_rpc_port", ".engine_id")
-"""vLLM converts their values, so quotes make no difference."""
+"""The keys whose values vLLM converts, so that quotes make no difference."""
 _PLAIN_TEXT = re.compile(r"(?!(true|false|null)$)[^-\d\[{\"].*", re.DOTALL)
 
 

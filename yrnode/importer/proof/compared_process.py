@@ -20,7 +20,7 @@ COMMAND = "command"
 VLLM_ROUTER_LISTS = {Role.REGULAR: "--worker-urls", Role.PREFILL: "--prefill", Role.DECODE: "--decode"}
 _PROXY_LISTS = ("--prefiller-hosts", "--decoder-hosts")
 SERVER_LISTS = (*_PROXY_LISTS, *VLLM_ROUTER_LISTS.values())
-"""Their values are `host:port` of each server."""
+"""The flags whose values are `host:port` of each server."""
 PROGRAM = "the program"
 """The name of a setting. With its blank, it cannot be that of a variable."""
 UNSET = "(unset)"
@@ -48,7 +48,7 @@ class ComparedProcess:
 
     @property
     def title(self) -> str:
-        """What it runs, such as `vLLM`, `ray` or `proxy.py`."""
+        """The name of its program, such as `vLLM`, `ray` or `proxy.py`."""
         if self.kind != COMMAND:
             return self.kind
         program = self.settings[PROGRAM]
@@ -91,12 +91,15 @@ def describe_process(started: StartedProcess, config: Sequence[str] | None = Non
 
 
 def _normalize_variable(name: str, value: str) -> str:
-    """An empty part of a search path means the working directory, which a script gets only by accident."""
+    """Remove the empty parts of a search path.
+
+    They mean the working directory, which a script gets only by accident.
+    """
     return ":".join(filter(None, value.split(":"))) if name.endswith("PATH") else value
 
 
 def _read_worker_flags(words: Sequence[str], wrappers: Sequence[str]) -> Settings:
-    """dscli has the options of numactl."""
+    """Read the flags of a worker, together with those of numactl, which dscli also takes."""
 
     def normalize_name(written: str) -> str:
         name = written[:2] + written[2:].replace("-", "_")
@@ -119,7 +122,7 @@ def _read_command_flags(program: str, words: list[str]) -> Settings:
 
 
 def _read_proxy_flags(words: Sequence[str]) -> Settings:
-    """Those of vllm-ascend's sample proxies, which accept the singular too."""
+    """Read the flags of vllm-ascend's sample proxies, which accept the singular of their lists too."""
     flags = read_command_line(words, lambda name: re.sub(r"^(--(prefiller|decoder)-(host|port))$", r"\1s", name))
     for name in _PROXY_LISTS:
         ports_name = name.replace("hosts", "ports")

@@ -53,7 +53,7 @@ from yrnode.programs.vllm.preflight.untested_connectors import warn_of_untested
 
 MAX_VALUE_LENGTH = 200
 _OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
-"""Such as a virtual environment."""
+"""A directory of programs that is neither the system's nor CANN's, such as a virtual environment's."""
 FILE_NAME = "cluster.yaml"
 
 
@@ -66,7 +66,7 @@ class ImportProof:
     relative_scripts: dict[str, None] = field(default_factory=dict)
     """Scripts of proxies that must be beside the cluster file."""
     unintended: int = 0
-    """How many other differences there are, also those that had a note already."""
+    """The number of differences that are not intended, also those that had a note already."""
     warnings: list[str] = field(default_factory=list)
     """Risks that the file shares with the scripts. They need no decision."""
 
@@ -80,9 +80,10 @@ class ImportProof:
 
 
 def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNotes) -> ImportProof:
-    """`text`: the cluster file. Adds a note for each difference that is not intended, and has no note yet.
+    """Compare the cluster file `text` with the processes that the scripts start.
 
-    Raises UsageError if the file exceeds a limit.
+    Add a note for each difference that is not intended, and has no note yet. Raises UsageError if the file exceeds a
+    limit.
     """
     try:
         cluster = parse_cluster_file(text.encode(), FILE_NAME, Path.cwd()).cluster
@@ -190,7 +191,7 @@ class _Comparison:
             self._record_start_changes(script)
 
     def _record_start_changes(self, script: ComparedProcess) -> None:
-        """A start changes no setting that the script has."""
+        """Record the settings that each start adds to a rank, unless the script has them."""
         own = {name.partition(".")[0] for name in script.settings}
         for names, reason in AT_EACH_START.items():
             self._proof.intended |= {f"{VLLM}: {name}": reason for name in names if name not in own}
@@ -280,7 +281,7 @@ def _index_notes(notes: Iterable[ImportNote]) -> set[tuple[ScriptLine, str]]:
 
 
 def _list_secrets(processes: Sequence[StartedProcess]) -> set[str]:
-    """A secret may also be inside the value of a setting with a harmless name."""
+    """List the secrets of the processes, which may also be inside a setting with a harmless name."""
     parts = [part for process in processes for part in (process.argv, process.env)]
     found = {secret for part in parts for secret in (*find_secret_values(part), *find_service_secrets(part))}
     return set(filter(is_known, found))

@@ -12,7 +12,10 @@ from yrnode.importer.proof.compared_process import COMMAND, SERVER_LISTS, UNSET,
 NODE = "the node"
 _IDENTIFYING = ("--data-parallel-rank", "--data-parallel-start-rank", "--node-rank", "--port")
 _MAX_CANDIDATES = 32
-"""Both sides have about the same order, so the partner is among the first ones. This keeps the time linear."""
+"""The most processes that are tried as a partner, which keeps the time linear.
+
+Both sides have about the same order, so the partner is among the first ones.
+"""
 
 
 @dataclass(frozen=True)
@@ -27,7 +30,7 @@ class SettingDifference:
 
     @property
     def address(self) -> str:
-        """Of the node in the cluster file."""
+        """The address of the node in the cluster file."""
         return self.rendered.started.address
 
 

@@ -45,10 +45,10 @@ _HOST = re.compile(r"(?<![\w.-])([\w.-]+):\d")
 
 @dataclass(frozen=True)
 class ScriptFacts:
-    """What all scripts together do."""
+    """The facts about all scripts together that decide whether a difference is intended."""
 
     sourced: frozenset[str]
-    """Names of the settings."""
+    """The names of the settings for the sourced scripts."""
     rank_variables: frozenset[str]
     uses_datasystem: bool
     relay_port: int | None
@@ -71,7 +71,7 @@ class ScriptFacts:
 class IntendedDifference:
     kinds: tuple[str, ...]
     names: tuple[str, ...]
-    """Of settings. `*` stands for any text."""
+    """The names of the settings. `*` stands for any text."""
     applies: Callable[[SettingDifference, ScriptFacts], bool]
     reason: str
 
@@ -94,7 +94,10 @@ def _is_added(difference: SettingDifference, _: ScriptFacts) -> bool:
 
 
 def _follows_from_relay(difference: SettingDifference, facts: ScriptFacts) -> bool:
-    """Clients must find the relay where they have found the proxy."""
+    """Whether the proxy differs only because a relay is in front of it.
+
+    Clients must find the relay where they have found the proxy.
+    """
     if facts.relay_port is None or difference.rendered.started.text != ROUTER:
         return False
     if difference.name == "--port":

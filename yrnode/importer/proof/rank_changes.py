@@ -37,7 +37,7 @@ AT_EACH_START: dict[tuple[str, ...], str] = {
     ),
     (DIRECTORY,): "one of the rank's own in `state_dir`",
 }
-"""They depend on the host."""
+"""The changes that a start makes to a rank. They depend on the host."""
 
 IN_OTHER_FILES: dict[tuple[str, ...], str] = {
     ("--middleware", "PYTHONPATH"): "with `router.relay`: a middleware and a plugin are added, which resume streams",
@@ -49,4 +49,4 @@ IN_OTHER_FILES: dict[tuple[str, ...], str] = {
     ("--kv-transfer-config*.use_ascend_direct",): "true by default. An import keeps the script's value",
     (DEVICES,): "the NPUs of `devices` in ascending order, which CANN requires",
 }
-"""They follow from a key that `yrnode import` does not always write, or from a default that it overrides."""
+"""The changes from a key that `yrnode import` does not always write, or from a default that it overrides."""

@@ -98,7 +98,7 @@ def read_vllm_settings(process: StartedProcess, config: Sequence[str]) -> Settin
 
 
 def _read_flags(words: Sequence[str], *, is_file: bool = False) -> Settings:
-    """Of a flag that is given twice, the last value counts."""
+    """Read the flags of vLLM. Of a flag that is given twice, the last value counts."""
     leading, flags = split_flags([re.sub(r"^-O(?=\w)", "-O=", word) for word in words])
     if not (is_file or leading or any(name in ("--model", "--config") for name, _ in flags)):
         leading = _pop_late_model(flags)
@@ -138,7 +138,7 @@ def _expand_value(name: str, value: str) -> Settings:
 
 
 def _derive_defaults(flags: Settings) -> Settings:
-    """The defaults that depend on other flags."""
+    """Derive the defaults of vLLM that depend on other flags."""
     size = _get_number(flags, "--data-parallel-size")
     node_count = _get_number(flags, "--nnodes")
     rank_size = 1

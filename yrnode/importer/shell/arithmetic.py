@@ -77,7 +77,10 @@ def _parse_number(token: str) -> int:
 
 
 class _Evaluator:
-    """Parses and evaluates at once. Where `live` is false, such as after `0 &&`, nothing is read or written."""
+    """A parser that evaluates as it reads.
+
+    Where `live` is false, such as after `0 &&`, no variable is read or written.
+    """
 
     def __init__(self, text: str, variables: NumberVariables, budget: StepBudget, depth: int) -> None:
         self._tokens = ["", "", *reversed(_TOKEN.findall(text.replace('"', "")))]

@@ -88,7 +88,10 @@ def _try_branch(context: RunContext, run: Callable[[], ExitStatus]) -> _Branch:
 
 
 def _doubt_differences(kept: _Branch, other: _Branch, doubts: Doubts, defaulted: str) -> None:
-    """`defaulted`: a variable that gets its default value, as with `${X:-default}`."""
+    """Add the doubts to the variables in which two branches differ.
+
+    `defaulted`: a variable that gets its default value, as with `${X:-default}`.
+    """
     state = kept.state
     for name in {**state.variables, **other.state.variables}:
         own, alternative = state.get(name), other.state.get(name)

@@ -22,7 +22,7 @@ _INTEGER = re.compile(r"\s*[-+]?[0-9]{1,18}\s*")
 
 
 class _InvalidTestError(Exception):
-    """Bash prints an error, and the test fails."""
+    """A test for which bash prints an error, and which then fails."""
 
 
 def run_test(context: RunContext, expander: ShellExpander, arguments: Sequence[str]) -> ExitStatus:

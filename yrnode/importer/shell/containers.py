@@ -20,7 +20,7 @@ _SWITCH = re.compile(
     r"--(rm|rmi|detach|interactive|tty|privileged|init|read-only|publish-all|quiet|replace|sig-proxy|env-host"
     r"|no-healthcheck|no-hosts|oom-kill-disable|disable-content-trust|use-api-socket|debug|tls|tlsverify|remote)"
 )
-"""Any other option has a value, unless an option follows."""
+"""An option without a value. Any other option has one, unless an option follows."""
 _SHORT_OPTIONS = re.compile(r"-([ditqDP]*)(?:([a-zA-Z])(?:=?(.+))?)?", re.DOTALL)
 _LONG_NAMES = {"e": "--env", "w": "--workdir"}
 _NEEDLESS = re.compile(r"-[ditq]+|--(rm|detach|interactive|tty|quiet|restart|name|entrypoint)")
@@ -38,7 +38,7 @@ class ContainerCommand:
     argv: tuple[str, ...] = ()
     name: str = ""
     variables: dict[str, str | None] = field(default_factory=dict)
-    """None for one that gets its value from the shell."""
+    """The variables of the options. The value is None if it comes from the shell."""
     variable_files: list[str] = field(default_factory=list)
     directory: str = ""
     entry_point: str | None = None
@@ -48,7 +48,7 @@ class ContainerCommand:
 
 
 def parse_container_command(argv: tuple[str, ...]) -> ContainerCommand | None:
-    """Return None unless it is `run` or `exec` of an engine."""
+    """Parse `run` or `exec` of a container engine. Return None for another command."""
     start = next((at + 1 for at, word in enumerate(argv[:MAX_WORDS]) if word in ("run", "exec")), 0)
     if os.path.basename(argv[0]) not in ENGINES or not start or "compose" in argv[:start]:
         return None

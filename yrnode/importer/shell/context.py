@@ -21,7 +21,7 @@ _UNDECIDED = (
 
 
 class ShellJump(Exception):
-    """`exit`, `return`, `break` or `continue`."""
+    """A jump by `exit`, `return`, `break` or `continue`."""
 
     def __init__(self, command: str, status: ExitStatus, source: ScriptLine, levels: int = 1) -> None:
         self.command = command
@@ -38,13 +38,13 @@ class FoundProcess(NamedTuple):
 
     @property
     def identity(self) -> object:
-        """Equal for two runs of one command with the same result."""
+        """A value that is equal for two runs of one command with the same result."""
         process = self.process
         return process.source, process.origin, process.address, process.argv, frozenset(process.env.items())
 
 
 class Findings(NamedTuple):
-    """What depends on the branches that are taken."""
+    """The results of a run that depend on the branches that are taken."""
 
     processes: list[FoundProcess]
     unread: list[Doubt]
@@ -63,10 +63,10 @@ class RunContext:
     text: str = ""
     """The present command."""
     doubts: Doubts = NO_DOUBTS
-    """Of the values that the present command has read."""
+    """The doubts about the values that the present command has read."""
     unknown_parts: dict[str, Doubt] = field(default_factory=dict)
     commands: dict[str, str] = field(default_factory=dict)
-    """Those that `env_from` can run, by the variables that get their outputs."""
+    """The commands that `env_from` can run, by the variables that get their outputs."""
     local_paths: dict[str, Doubt] = field(default_factory=dict)
     """Paths that follow from where the script is on this host."""
     used: set[str] = field(default_factory=set)
@@ -140,7 +140,10 @@ class RunContext:
         return self.state.copy()
 
     def apply_options(self, state: ShellState, given: Mapping[str, bool]) -> None:
-        """`given`: whether each option of the shell is switched on."""
+        """Apply `-a`, and report other options that have an effect.
+
+        `given`: whether each option of the shell is switched on.
+        """
         state.exports_all = given.get("a", state.exports_all)
         if any(map(options.has_effect, given.keys() - {"a"})):
             self.report_unread(options.NOT_FOLLOWED)

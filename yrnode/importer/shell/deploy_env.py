@@ -41,7 +41,7 @@ class _Settings:
 
 
 def is_deploy_env(state: ShellState, processes: Sequence[StartedProcess]) -> bool:
-    """`processes`: those that the script starts itself."""
+    """Whether the script sets the variables of deploy_env.sh. `processes`: those that it starts itself."""
     if any(process.serve_arguments is not None for process in processes):
         return False
     has_nodes = any(state.get(f"{role}_HOST_IP").value for role in ("MERGED", "PRIMARY"))

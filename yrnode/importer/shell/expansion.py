@@ -24,7 +24,7 @@ _MAY_BE_EMPTY = "read as not empty, but the value is not known; check the result
 _NO_ORDER = "the order of an associative array depends on the version of bash; check the result"
 _SPECIAL = re.compile(r"[{*?[]")
 _FILE_PATTERN = re.compile(r"[*?]|/[^/[]*\[|^[^]]*\][^/]*/")
-"""Brackets without a slash are more likely a list, such as [1,2]."""
+"""A pattern of file names. Brackets without a slash are more likely a list, such as [1,2]."""
 _ADDRESS_QUERY = re.compile(r"(\$\(|`)\s*(/\S*/)?(ifconfig|ip( -\w+)* (a|addr|address|r|route))\b.*\|", re.DOTALL)
 _ADDRESS_NAME = re.compile(r"(?i)(^|_)(local|host|node|my|own|self|if|current|cur)_?(ip|addr|address)$|^(ip|host)$")
 
@@ -35,7 +35,7 @@ class _Kind(Enum):
     VALUE = auto()
     """The result of an expansion without quotes, which is split into words."""
     BOUNDARY = auto()
-    """Between two elements of an array."""
+    """The boundary between two elements of an array."""
 
 
 _Pieces: TypeAlias = Iterator[tuple[str, _Kind]]
@@ -47,7 +47,7 @@ class ShellExpander:
         self._run = run
         self.variables = VariableAccess(context)
         self.substitution_status = SUCCESS
-        """Of the last `$(…)`, which is the status of an assignment."""
+        """The status of the last `$(…)`, which is also that of an assignment."""
 
     def expand_words(self, words: Iterable[Word]) -> list[str]:
         """Expand the words of a command, a loop or an array."""

@@ -17,7 +17,7 @@ _NEEDS_ITS_SCRIPT = re.compile(
 )
 """The arguments, the process or the directory of the script."""
 _PROGRAM_VARIABLE = re.compile(r"\w*PATH|(\w+_)?HOME|LD_\w+|PYTHON(HOME|USERBASE|NOUSERSITE)")
-"""Programs and their libraries are found through these."""
+"""A variable through which programs or their libraries are found."""
 _SPECIAL_IN_QUOTES = re.compile(r'[\\"$`]')
 
 

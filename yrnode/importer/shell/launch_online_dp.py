@@ -140,7 +140,10 @@ def _list_values(launch: RankLaunch, local_rank: int) -> dict[str, str]:
 
 
 def _select_parameters(values: Mapping[str, str], template: GivenScript) -> tuple[str, ...]:
-    """The guides' launchers differ after `$7`, so the template shows which one it is for."""
+    """Select the parameters for the template.
+
+    The guides' launchers differ after `$7`, so the template shows which one it is for.
+    """
     *common, prefill_context, pipeline = values.values()
     if _PIPELINE_AS_EIGHTH.search(template.code):
         return *common, pipeline
@@ -150,7 +153,10 @@ def _select_parameters(values: Mapping[str, str], template: GivenScript) -> tupl
 
 
 def find_node_address(process: StartedProcess, comment: str, launch: RankLaunch, has_other_calls: bool) -> str:
-    """Several calls in one file are usually one for each node, so there the comment counts more than the folder."""
+    """Find the address of the node that runs a call, or return an empty string.
+
+    Several calls in one file are usually one for each node, so there the comment counts more than the folder.
+    """
     written = _IPV4.findall(comment)
     candidates = [*written, process.address] if has_other_calls else [process.address, *written]
     candidates += [launch.head_address] if launch.first_rank == 0 else []

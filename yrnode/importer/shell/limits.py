@@ -11,13 +11,13 @@ MAX_TOTAL_BYTES = 16 * 1024 * 1024
 MAX_STEPS = 2_500_000
 """A step is a word that is parsed or expanded, a command that is followed, or a comparable amount of work."""
 MAX_ITERATIONS = 100_000
-"""Of one loop, and numbers of one range."""
+"""The most iterations of one loop, and the most numbers of one range."""
 MAX_DEPTH = 64
-"""Of blocks, substitutions and calls within each other."""
+"""The deepest nesting of blocks, substitutions and calls."""
 MAX_VALUE_CHARS = 1024 * 1024
 MAX_PROCESSES = 20_000
 MAX_CPU_S = 15.0
-"""For steps that take unusually long."""
+"""The limit of CPU time, which catches steps that take unusually long."""
 _CHARS_PER_STEP = 100
 _STEPS_PER_CLOCK_READING = 200
 
@@ -28,7 +28,7 @@ class ScriptLimitError(UsageError):
 
 
 class StepBudget:
-    """Counts the work of all scripts of an import."""
+    """A counter of the work for all scripts of an import."""
 
     def __init__(self) -> None:
         self.source = ScriptLine("", 0)

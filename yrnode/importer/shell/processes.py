@@ -36,7 +36,7 @@ class _Launch:
     template: GivenScript
     address: str
     runs: list[RunContext] = field(default_factory=list)
-    """Of the template, one for each rank."""
+    """The runs of the template, one for each rank."""
 
 
 @dataclass
@@ -68,7 +68,10 @@ def list_started_processes(
 
 
 def _clear_shared_addresses(processes: list[StartedProcess]) -> list[StartedProcess]:
-    """A folder whose scripts have different values of HCCL_IF_IP holds those of several nodes, whatever its name."""
+    """Remove the address that processes have from their folder, if they differ in HCCL_IF_IP.
+
+    Such a folder holds the scripts of several nodes, whatever its name.
+    """
     stated = defaultdict(set)
     for process in processes:
         if (own := process.env.get("HCCL_IF_IP")) and partial_values.is_known(own):
@@ -87,7 +90,7 @@ class _Reader:
         self._unread: dict[Doubt, None] = {}
         self._formatted: dict[Doubt, ImportNote] = {}
         self._failures = {file: str(script.error) for file, script in scripts.items() if script.error}
-        """By file, why a script starts nothing."""
+        """The reason why a script starts nothing, by file."""
 
     def read(self, deployment: str | None) -> list[StartedProcess]:
         entries = self._run_entries()

@@ -39,7 +39,7 @@ class GivenScript:
     internal_variables: frozenset[str]
     """Variables that it assigns somewhere and never exports, so the operator does not provide them."""
     options: Mapping[str, bool]
-    """Of the shell in its first line."""
+    """The options of the shell in its first line."""
     error: UsageError | None = None
     """Why a helper script cannot be parsed. It is then read as an empty one."""
 

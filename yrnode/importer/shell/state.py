@@ -8,7 +8,7 @@ from yrnode.importer.model.import_notes import ScriptLine
 from yrnode.importer.shell.syntax import Statement
 
 SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
-"""Exported before any script runs on a node with CANN, so an assignment needs no `export`."""
+"""The variables that a node with CANN exports before any script, so an assignment needs no `export`."""
 
 
 class Doubt(NamedTuple):
@@ -26,7 +26,7 @@ Elements: TypeAlias = Mapping[int | str, str]
 
 class ShellVariable(NamedTuple):
     value: str | Elements | None = None
-    """None if it is not set."""
+    """The value, or None if the variable is not set."""
     exported: bool = False
     source: ScriptLine = ScriptLine("", 0)
     doubts: Doubts = NO_DOUBTS
@@ -59,14 +59,14 @@ class ExitStatus(NamedTuple):
 EXPECTED = "expected"
 """A program succeeds, and a variable that no script sets is empty."""
 COMPUTED = "computed"
-"""From values that depend on an earlier assumption."""
+"""The basis of a code that follows from values which depend on an earlier assumption."""
 SUCCESS = ExitStatus()
 FAILURE = ExitStatus(1)
 
 
 class StandardInput(NamedTuple):
     text: str | None = None
-    """None if it is not known."""
+    """The text of the input, or None if it is not known."""
     position: int = 0
 
     @property
@@ -79,15 +79,15 @@ class ShellState:
     script: str
     """The given file that is `$0`."""
     directory: str
-    """Absolute. The operator is assumed to run a script in its own folder."""
+    """The absolute working directory. The operator is assumed to run a script in its own folder."""
     address: str = ""
     changed_directory: str = ""
     """The directory after `cd`. It is relative unless the script has an absolute path for it."""
     arguments: tuple[str, ...] | None = None
-    """None if the operator gives them."""
+    """The positional parameters, or None if the operator gives them."""
     variables: dict[str, ShellVariable] = field(default_factory=dict)
     hidden: list[dict[str, ShellVariable]] = field(default_factory=list)
-    """For each running function and command, the variables that its own ones hide."""
+    """The variables that each running function and command hides with its own."""
     fixed: Mapping[str, str] = field(default_factory=dict)
     """Values that replace those which the script assigns, unless it assigns an argument."""
     functions: Mapping[str, Statement] = field(default_factory=dict)
@@ -98,7 +98,7 @@ class ShellState:
     """Words before the calls that have led to this shell."""
     directory_stack: tuple[tuple[str, str], ...] = ()
     previous_directory: tuple[tuple[str, str], ...] = ()
-    """For `popd` and `cd -`: earlier values of `directory` and `changed_directory`."""
+    """The earlier values of `directory` and `changed_directory`, for `popd` and `cd -`."""
     input: StandardInput = field(default_factory=StandardInput)
     status: ExitStatus = SUCCESS
     exports_all: bool = False

@@ -21,7 +21,7 @@ class QuotedPart:
 
 @dataclass(slots=True)
 class ParameterPart:
-    """`$name` or `${<prefix>name[index]<operator>operand/second}`. The name is empty for other forms."""
+    """A parameter: `$name` or `${<prefix>name[index]<operator>operand/second}`. The name is empty for other forms."""
 
     text: str
     name: str
@@ -34,7 +34,7 @@ class ParameterPart:
 
 @dataclass(slots=True)
 class CommandPart:
-    """`$(body)`, or `<(body)`, which stands for a file."""
+    """A command substitution `$(body)`, or `<(body)`, which stands for a file."""
 
     text: str
     body: "Statement"
@@ -53,7 +53,10 @@ Word: TypeAlias = tuple[WordPart, ...]
 
 @dataclass(slots=True)
 class ShellAssignment:
-    """`name[index]=value`, `name+=value` or `name=(elements)`. An element `[index]=value` has no name."""
+    """An assignment: `name[index]=value`, `name+=value` or `name=(elements)`.
+
+    An element `[index]=value` has no name.
+    """
 
     name: str
     index: Word | None
@@ -96,7 +99,7 @@ class CommandSequence:
 
 @dataclass(slots=True)
 class CommandChain:
-    """`a && b || c`. The first link has no operator."""
+    """A chain such as `a && b || c`. The first link has no operator."""
 
     links: "list[tuple[str, Statement]]"
 
@@ -138,7 +141,7 @@ class ForLoop:
 
 @dataclass(slots=True)
 class WhileLoop:
-    """Also `until`, and `for ((…; condition; step))`."""
+    """A `while` or `until` loop, or `for ((…; condition; step))`."""
 
     source: ScriptLine
     condition: "Statement"
@@ -161,7 +164,7 @@ class ArithmeticCommand:
 
 @dataclass(slots=True)
 class BracketTest:
-    """`[[ words ]]`."""
+    """A test in double brackets, `[[ words ]]`."""
 
     source: ScriptLine
     text: str

@@ -187,7 +187,7 @@ def format_echo(arguments: Sequence[str]) -> str:
 
 
 def format_printf(arguments: Sequence[str], budget: StepBudget) -> str | None:
-    """Return None for a format that is not supported, or a value that is not known."""
+    """Return the output of printf, or None if the format is not supported or a value is not known."""
     template, *values = (arguments[1:] if arguments[:1] == ["--"] else arguments) or [""]
     if "%" in template and not is_known(template):
         return None

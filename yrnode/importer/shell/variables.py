@@ -12,7 +12,7 @@ from yrnode.model.secrets import is_secret_name
 
 DEFAULT_SEPARATORS = " \t\n"
 _CHANGING = re.compile(r"[$!_-]|S?RANDOM|(EPOCH)?SECONDS|EPOCHREALTIME|BASHPID|PPID|LINENO|PIPESTATUS|DIRSTACK")
-"""Bash sets them, whatever a script has assigned."""
+"""A variable that bash sets itself, whatever a script has assigned."""
 _FROM_HOST = re.compile(
     r"HOME|PATH|USER|LOGNAME|HOSTNAME|E?UID|GROUPS|(OS|HOST|MACH)TYPE|SHELL(OPTS)?|SHLVL|OLDPWD|FUNCNAME"
     r"|BASH(OPTS|_VERSION|_VERSINFO|_COMMAND|_LINENO|_SUBSHELL|_ARG[CV]0?)?"

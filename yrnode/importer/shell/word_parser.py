@@ -43,7 +43,7 @@ _BRACKETS = {"(": re.compile(r"[()]"), "[": re.compile(r"[][]")}
 _TILDE = re.compile(r"~[\w.+-]*(?![\w.+~'\"$\\-])")
 _TILDE_IN_VALUE = re.compile(rf"(?<=:)({_TILDE.pattern})")
 _TILDE_AFTER_NAME = re.compile(rf"{NAME}=(?=~)")
-"""Bash also expands it in an argument that looks like an assignment."""
+"""The start of an argument that looks like an assignment, in which bash also expands a tilde."""
 
 
 class ScriptSyntaxError(UsageError):
@@ -262,7 +262,7 @@ class WordParser(ABC):
 
 
 def _split_at_tildes(part: WordPart) -> Iterator[WordPart]:
-    """In an assignment, `~/` is the home directory after each colon too."""
+    """Split text at each `~/` that is the home directory. In an assignment, it is so after each colon too."""
     if not isinstance(part, TextPart) or part.quoted:
         yield part
         return
@@ -271,5 +271,5 @@ def _split_at_tildes(part: WordPart) -> Iterator[WordPart]:
 
 
 def _build_home(tilde: str) -> WordPart:
-    """`~` is `$HOME`. The values of `~user`, `~+` and `~-` are not known."""
+    """Build the part for a tilde: `~` is `$HOME`, and `~user`, `~+` and `~-` are not known."""
     return syntax.QuotedPart((syntax.ParameterPart(tilde, "HOME" if tilde == "~" else ""),))

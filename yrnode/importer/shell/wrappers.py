@@ -37,7 +37,7 @@ class UnwrappedCommand:
     wrappers: list[str] = field(default_factory=list)
     """Words that change how the command runs."""
     variables: dict[str, str | None] = field(default_factory=dict)
-    """None for those that are removed."""
+    """The variables that the wrappers set. The value is None for one that they remove."""
     clears_environment: bool = False
     filters_environment: bool = False
     """Whether sudo passes on only some of the variables."""
