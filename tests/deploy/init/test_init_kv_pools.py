@@ -205,6 +205,8 @@ BAD_INPUT = {
     "several masters of mooncake": f"-- {MOONCAKE} -- {MASTER} -- {MASTER}",
     "no AscendStoreConnector has that backend": f"-- {MEMCACHE} -- {MASTER}",
     "a flag has": f"-- {quote(MOONCAKE, MASTER.replace('--', chr(0x2013)))}",
+    "timeout 5: the cluster file has no key": f"-- {quote(MOONCAKE, f'timeout 5 {MASTER}')}",
+    "-N ${N}: the cluster file has no key": f"-- {quote(MOONCAKE, f'numactl -N $N {MASTER}')}",
     "needs a block of its own": f"-- {quote(f'{MOONCAKE} & {MASTER}')}",
     "leave out a proxy": f"-- {quote(MOONCAKE, MASTER, 'python proxy.py --port 7000')}",
     "remove the block": f"-- vllm serve /m -- {MASTER}",

@@ -33,6 +33,7 @@ VARIANTS = {
     "spaces at line ends": lambda text: text.replace("\n", " \n"),
     "tabs at line ends": lambda text: text.replace("\n", "\t\n"),
     "byte order mark": lambda text: f"\ufeff{text}",
+    "Markdown": lambda text: re.sub(r"(?s)(# 节点.*?)\n\n(python.*?&)", r"```bash\n\1\n```\n```\n\2\n```", text),
     "indented": lambda text: text.replace("\n", "\n    "),
 }
 OPTIONS = "--hosts a,b --prefill a"

@@ -13,7 +13,7 @@ from yrnode.deploy.init.pasted_launcher import LAUNCHER_CALL, compare_call_varia
 from yrnode.deploy.init.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
 from yrnode.deploy.init.pasted_variables import list_optional_paths
 from yrnode.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
-from yrnode.importer.model.partial_values import MARKS
+from yrnode.importer.model.partial_values import MARKS, is_known
 from yrnode.importer.model.started_process import StartedProcess, locate_serve_command
 from yrnode.importer.shell.commands import RUN_FOR_OUTPUT
 from yrnode.importer.shell.context import FoundProcess, RunContext
@@ -78,6 +78,8 @@ def _is_of_pool(argv: Sequence[str]) -> bool:
 def _accept_wrappers(found: FoundProcess) -> FoundProcess:
     """Remove the doubt about words such as `numactl -N 0`, which the command of a service can keep."""
     wrappers = " ".join(found.process.wrappers)
+    if not is_known(wrappers) or not _is_of_pool((*found.process.wrappers, *found.process.argv)):
+        return found
     return found._replace(doubts=frozenset(doubt for doubt in found.doubts if doubt.text != wrappers))
 
 

@@ -32,6 +32,7 @@ _CURLY_QUOTING = re.compile(r"[\u2018\u201c][^\u2018-\u201f]*[\s{[]")
 """A curly quote around several words or JSON, where it cannot be part of a name."""
 _OTHER_COMMAND = re.compile(r"\n([a-z]+ +(?!--)\S|[A-Z_]+=)")
 """A line such as `curl URL` or `KEY=VALUE`. An indented or single word continues a list of values instead."""
+_CODE_FENCE = re.compile(r"(?m)^[ \t]*```\w*[ \t]*$")
 _CONTINUATION = "\\\n"
 _WHOLE_FLAG = re.compile(r"--?[A-Za-z][\w.-]*(?<![._-])")
 _FLAG_START = re.compile(r"--[A-Za-z]|-(tp|dp|pp)$")
@@ -119,7 +120,7 @@ def _split_words(text: str) -> list[tuple[str, str]]:
     """Return each word with the gap before it. As in bash, a backslash at the end of a line may be inside a word."""
     pieces: list[tuple[str, str]] = []
     joined_lines = ""
-    for gap, word, _ in _GAP_AND_WORD.findall(clean_text(text)):
+    for gap, word, _ in _GAP_AND_WORD.findall(_CODE_FENCE.sub("", clean_text(text))):
         if gap == _CONTINUATION and pieces and word and not _lacks_space(pieces[-1][1], word):
             pieces[-1] = (pieces[-1][0], pieces[-1][1] + word)
             # Later lines keep their numbers.
