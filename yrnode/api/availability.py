@@ -54,7 +54,7 @@ def build_availability(
 
 
 def _round_percent(percent: float | None) -> float | None:
-    """A short outage in a long window is not rounded away."""
+    """Round a percentage, but never up to 100, so that a short outage in a long window still shows."""
     return percent if percent in (None, 100) else min(round(percent or 0.0, 3), 99.999)
 
 

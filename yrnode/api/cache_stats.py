@@ -25,7 +25,7 @@ SERIES_STEP_S = 10.0
 def build_cache_stats(
     history: CacheHistory, snapshot: Snapshot, identity: DaemonIdentity, window_s: float
 ) -> CacheJson:
-    """The hit rates of each rank, within the window and since its start, and those of all ranks by tokens."""
+    """Return the hit rates of each rank, within the window and since its start, and those of all ranks by tokens."""
     ranks = list_cache_stats(history, snapshot, window_s)
     windows = [rank.window or CacheCounts() for rank in ranks]
     return {
@@ -76,7 +76,7 @@ def build_cache_series(history: CacheHistory, now: float) -> dict[str, list[list
 
 
 def format_hit_rates(window: CacheCounts, total: CacheCounts) -> HitRatesJson:
-    """The hit rates, None if there were no requests, and the tokens that they are computed from."""
+    """Return the hit rates, None if there were no requests, and the tokens that they are computed from."""
     return {
         "local_win": window.local_hit_rate,
         "local_total": total.local_hit_rate,

@@ -25,7 +25,7 @@ def format_cards(cards: Iterable[CardJson], now: str) -> list[str]:
 
 
 def format_block(title: str, lines: Iterable[str]) -> list[str]:
-    """An empty line, then the lines beside the title. Nothing if there are none."""
+    """Return an empty line, then the lines beside the title. Nothing if there are none."""
     block = [sanitize_text(f"  {'' if i else title:<{max(len(title), 7)}}  {line}") for i, line in enumerate(lines)]
     return ["", *block] if block else []
 

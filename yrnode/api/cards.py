@@ -61,7 +61,7 @@ class CardWriter:
     def list_findings(
         self, incidents: Sequence[OpenIncidentJson], problems: Sequence[ProblemJson]
     ) -> Iterator[CardJson]:
-        """The incidents, then the problems that are not shown as their obstacles."""
+        """Yield the incidents, then the problems that are not shown as their obstacles."""
         obstacles = []
         for incident, *others in self._group_by_kind(incidents):
             yield self._add_others(self.write_open_incident(incident), [other["name"] for other in others])
@@ -70,7 +70,7 @@ class CardWriter:
             yield self._add_others(self._write_problem(problem), [describe_place(other) for other in equal])
 
     def list_notices(self, notices: Iterable[NoticeJson]) -> Iterator[CardJson]:
-        """See `config_notices.py`. They are sorted by kind."""
+        """Yield the cards of the notices, which are sorted by kind: see `config_notices.py`."""
         for _, equal in groupby(notices, key=lambda notice: notice["kind"]):
             for notice, *others in self._fold_many(list(equal)):
                 names = [other["target"] or ", ".join(other["nodes"]) for other in others]
@@ -235,7 +235,7 @@ def describe_place(cause: CulpritJson) -> str:
 
 
 def format_incident_length(incident: IncidentFactsJson) -> str:
-    """The end of an incident in the state `unknown` was not seen by this node."""
+    """Format how long an incident has lasted. This node has not seen the end of one in the state `unknown`."""
     length = format_time_span(incident["duration_s"])
     return f"at least {length}" if incident["state"] == "unknown" else length
 
@@ -261,7 +261,10 @@ def _list_commands(source: AdviceJson | NoticeJson) -> list[CardLineJson]:
 
 
 def _describe_failed(repetition: RepetitionJson) -> str:
-    """The incidents of replicas are compared together, and each has the name of its group."""
+    """Name what has failed repeatedly.
+
+    The incidents of replicas are compared together, and each has the name of its group.
+    """
     target = repetition["target"]
     origins = sorted({name.partition("/")[0] for name in repetition["incidents"]})
     is_shared = target in origins and len(origins) > 1

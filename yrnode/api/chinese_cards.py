@@ -45,7 +45,7 @@ class ChineseCardWriter(CardWriter):
         return list(filter(None, dict.fromkeys(lines)))
 
     def _list_repetition_lines(self, incident: IncidentFactsJson, own: AdviceJson | None) -> list[CardLineJson]:
-        """A Chinese notification does not compare incidents."""
+        """Return no lines: a Chinese notification does not compare incidents."""
         return []
 
     def _describe_culprits(self, incident: IncidentFactsJson) -> str:

@@ -37,7 +37,7 @@ class CommandStreams:
         self._running = 0
 
     async def send_output(self, request: web.Request, argv: Sequence[str]) -> web.StreamResponse:
-        """The command ends when the client is gone."""
+        """Run a command and stream its output. The command ends when the client is gone."""
         if self._running >= self._limit:
             return create_overload_response(f"yrnode {self._name} already runs for {self._running} other requests")
         self._running += 1

@@ -159,7 +159,10 @@ def describe_replaced_mounts(nodes_by_paths: Mapping[str, Sequence[str]]) -> lis
 
 
 def describe_rejecting_settings(found: Iterable[RejectingSettings]) -> list[NoticeJson]:
-    """Several relays may have found the same, in comparison with different replicas."""
+    """Return one notice for each group and its settings.
+
+    Several relays may have found the same, in comparison with different replicas.
+    """
     distinct = {(each.group, each.names): each for each in found}
     values = ({"target": each.group, "other": each.other, "settings": each.names} for each in distinct.values())
     return [_create_notice("rejecting-settings", each, []) for each in values]
@@ -265,7 +268,7 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
 def _create_notice(
     kind: str, values: dict[str, Any], details: Sequence[str], nodes: Sequence[str] = ()
 ) -> NoticeJson:
-    """A notice is about a target, about nodes, or about this node."""
+    """Create a notice about a target, about nodes, or about this node."""
     values = {**values, "nodes": _name_nodes(nodes)}
     text, *commands = (template.format_map(values) for template in NOTICES[kind])
     return {

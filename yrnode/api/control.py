@@ -58,7 +58,10 @@ _FIELDS = get_type_hints(ControlRequest)
 
 
 def create_control_app(node: NodeHandle, location: LocationJson | None = None) -> web.Application:
-    """The read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file."""
+    """Create the application of the control socket.
+
+    It has the read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file.
+    """
     app = create_app(node, _require_owner, READ_ROUTES | CONTROL_ROUTES)
     answer: LocationJson = location or {"cluster": node.identity.cluster, "node": node.identity.node}
     app[_LOCATION] = answer
@@ -150,7 +153,7 @@ def _parse_control_request(kind: type[ControlRequest], body: dict[str, Any]) -> 
 def _with_requester(
     act: Callable[[NodeHandle, Any, Requester], Awaitable[Any]],
 ) -> Callable[..., Awaitable[Any]]:
-    """A handler for a request whose event names who has sent it."""
+    """Return a handler for a request whose event names the user who has sent it."""
 
     async def handle(request: web.Request, body: object) -> object:
         return await act(request.app[NODE], body, await get_socket_peer(request).identify())

@@ -54,7 +54,7 @@ class SharedMessage:
         self._data = b""
 
     def get_latest(self) -> tuple[int, bytes]:
-        """The message and its number, which increases if the message should be sent again."""
+        """Return the message and its number, which increases if the message should be sent again."""
         now = time.monotonic()
         if now - self._built_at >= self._period_s:
             self._built_at = now
@@ -120,7 +120,7 @@ async def close_streams(app: web.Application) -> None:
 
 @contextmanager
 def _count_stream(request: web.Request) -> Iterator[None]:
-    """HTTP 503 if there are too many streams, or too many of this client."""
+    """Count a stream while it is open. Respond with 503 if there are too many, or too many of this client."""
     streams = request.app[STREAMS]
     client = _get_client(request)
     error = f"{len(streams)} event streams are open" if len(streams) >= MAX_STREAMS else ""
@@ -137,7 +137,7 @@ def _count_stream(request: web.Request) -> Iterator[None]:
 
 
 def _get_client(request: web.Request) -> str:
-    """The address that the limit applies to. Empty on the control socket, which only the operator can use."""
+    """Return the address that the limit applies to. Empty on the control socket, which only the operator can use."""
     peer = request.transport and request.transport.get_extra_info("peername")
     if not peer:
         return ""
@@ -152,7 +152,7 @@ def _get_client(request: web.Request) -> str:
 
 @lru_cache(maxsize=64)
 def _encode_event(event: Event) -> bytes:
-    """Cached, because all streams send the same events."""
+    """Encode an event for a stream. The result is cached, because all streams send the same events."""
     return f"id: {event.seq}\ndata: {json.dumps(add_deprecated_keys('events', event.to_dict()))}\n\n".encode()
 
 

@@ -75,7 +75,7 @@ def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallCloc
 def list_incidents(
     snapshot: Snapshot, events: Sequence[Event], clock: WallClock
 ) -> list[CurrentIncidentJson | PastIncidentJson]:
-    """The open incidents, then the past ones, newest first."""
+    """Return the open incidents, then the past ones, newest first."""
     overview = build_overview(snapshot)
     found: dict[str, CurrentIncidentJson | PastIncidentJson] = {}
     for summary in overview.incidents:
@@ -237,7 +237,10 @@ def _build_nodes(overview: Overview, snapshot: Snapshot) -> dict[str, NodeJson]:
 
 
 def _list_shown_phases(group: str, overview: Overview, snapshot: Snapshot) -> dict[str, str]:
-    """A node publishes `stopping` until its dependencies are ready, but a first start has nothing to stop."""
+    """Return the nodes' phases as they are shown.
+
+    A node publishes `stopping` until its dependencies are ready, but a first start has nothing to stop.
+    """
     phases = list_phases(group, snapshot, overview.problems)
     record = get_group_record(group, snapshot)
     if record is None or record.generation > 1 or record.state is not GroupState.STOPPING:

@@ -31,7 +31,10 @@ MAX_LINE_LENGTH = 400
 
 
 def write_notification_text(notification: Notification, snapshot: Snapshot, language: str) -> str:
-    """The second line always contains "yrnode", for chat providers that require a keyword."""
+    """Write the text of a notification in a language.
+
+    The second line always contains "yrnode", for chat providers that require a keyword.
+    """
     clock = WallClock(snapshot.now, snapshot.now + snapshot.wall_offset_s)
     status = build_cluster_status(build_overview(snapshot), snapshot, clock)
     notices = [notice for notice in build_config_status(snapshot)["notices"] if notice["kind"] in FAULT_NOTICES_ZH]

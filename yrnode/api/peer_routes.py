@@ -80,7 +80,10 @@ class PeerRoutes:
         return app
 
     def _is_from_node(self, request: web.Request) -> bool:
-        """The CA of an external etcd, or of one with users, may also sign certificates for other clients."""
+        """Whether the client's certificate has the address of a node.
+
+        The CA of an external etcd, or of one with users, may also sign certificates for other clients.
+        """
         certificate = request.get_extra_info("peercert") or {}
         addresses = {value for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"}
         return any(node.address in addresses for node in self._get_cluster().nodes.values())

@@ -70,14 +70,17 @@ _HOST_NAMES = web.AppKey("host names", HostNames)
 
 
 def create_read_app(node: NodeHandle) -> web.Application:
-    """The application of the TCP port, which cannot change anything."""
+    """Create the application of the TCP port, which cannot change anything."""
     app = create_app(node, _require_read_request, READ_ROUTES)
     app[_HOST_NAMES] = HostNames(node.identity.node, *node.create_snapshot().other_nodes)
     return app
 
 
 def create_empty_app(node: NodeHandle, authorization: Middleware) -> web.Application:
-    """The limits and error responses of every listener. `authorization` rejects requests that are not allowed."""
+    """Create an application with the limits and error responses of every listener.
+
+    `authorization` rejects requests that are not allowed.
+    """
     app = web.Application(
         client_max_size=MAX_BODY_BYTES, middlewares=[_limit_request, _convert_errors, authorization]
     )
@@ -185,7 +188,7 @@ async def _add_node_header(request: web.Request, response: web.StreamResponse) -
 
 
 def _in_turn(build: Callable[[web.Request], web.Response]) -> Handler:
-    """A handler for a response that takes CPU time to build."""
+    """Return a handler for a response that takes CPU time to build."""
 
     async def handle(request: web.Request) -> web.Response:
         return await request.app[LIMITS].run_in_turn(lambda: build(request))
@@ -253,7 +256,7 @@ def _get_scrape_targets(request: web.Request) -> web.Response:
 
 
 def _get_incidents(request: web.Request) -> web.Response:
-    """All incidents, or the one of `name` with its timeline."""
+    """Respond with all incidents, or the one of `name` with its timeline."""
     node = request.app[NODE]
     name = request.query.get("name")
     events = node.events.list_events_after(0)
@@ -356,7 +359,10 @@ def _build_document(routes: Mapping[str, Route]) -> bytes:
 async def _run_alone(
     queue: tuple[asyncio.Lock, Lane], timeout_s: float, function: Callable[..., T], *args: object
 ) -> T:
-    """One at a time and in limited time: blocked requests must use up neither the threads nor the connections."""
+    """Run a blocking function, one at a time and with a timeout.
+
+    Blocked requests must use up neither the threads nor the connections.
+    """
 
     async def run() -> T:
         turn, lane = queue
@@ -367,7 +373,7 @@ async def _run_alone(
 
 
 async def _get_events(request: web.Request) -> web.StreamResponse:
-    """The events after `since`, as JSON or as a stream. With `wait`, wait for the next one if there are none."""
+    """Send the events after `since`, as JSON or as a stream. With `wait`, wait for the next one if there are none."""
     events = request.app[NODE].events
     if STREAM in request.headers.get("Accept", ""):
         return await event_streams.stream_events(request, events, _get_stream_start(request, None))
@@ -384,7 +390,7 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
 
 
 async def _get_stream(request: web.Request) -> web.StreamResponse:
-    """Status, cache hit rates and events for the web page, whenever they change."""
+    """Stream the status, cache hit rates and events for the web page, whenever they change."""
     events = request.app[NODE].events
     shared = request.app[_SHARED_MESSAGES]
     older = events.list_events_after(0)[: -web_page.INITIAL_EVENTS]
@@ -400,7 +406,7 @@ def parse_number(request: web.Request, name: str, default: int = 0) -> int:
 
 
 def _get_stream_start(request: web.Request, default: int | None) -> int | None:
-    """The event after which a browser resumes the stream, or `since`."""
+    """Return the event after which a browser resumes the stream, or `since`."""
     last_id = request.headers.get("Last-Event-ID", "")
     if _is_number(last_id):
         return int(last_id)

@@ -212,7 +212,7 @@ def _bind_control_socket(path: Path) -> socket.socket:
 
 
 def _remove_stale_socket(path: Path) -> None:
-    """UsageError if a process still answers on the socket, or if the file is not a socket."""
+    """Remove an earlier daemon's socket. Raises UsageError if it is still in use, or if the file is not a socket."""
     if not path.exists() and not path.is_symlink():
         return
     if not path.is_socket():

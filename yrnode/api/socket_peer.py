@@ -63,7 +63,7 @@ def is_control_socket(request: web.Request) -> bool:
 
 
 def get_socket_peer(request: web.Request) -> SocketPeer:
-    """ConnectionError if the client has disconnected."""
+    """Return the client's process and user. Raises ConnectionError if it has disconnected."""
     if request.transport is None:
         raise ConnectionResetError("the client has disconnected")
     client: socket.socket = request.transport.get_extra_info("socket")
@@ -72,7 +72,7 @@ def get_socket_peer(request: web.Request) -> SocketPeer:
 
 
 def _read_login_uid(pid: int) -> int | None:
-    """The user that has logged in, which sudo does not change. None if it is unknown."""
+    """Return the user that has logged in, which sudo does not change. None if it is unknown."""
     with suppress(OSError, ValueError):
         uid = int(Path(f"/proc/{pid}/loginuid").read_text())
         return None if uid == _NO_LOGIN else uid
@@ -80,7 +80,7 @@ def _read_login_uid(pid: int) -> int | None:
 
 
 def _format_command(pid: int) -> str:
-    """The command line, without the interpreter of a Python script."""
+    """Return the command line, without the interpreter of a Python script."""
     try:
         argv = process_table.read_argv(pid)
         if argv and os.path.basename(argv[0]).startswith("python"):

@@ -30,7 +30,10 @@ def build_rank_starts(snapshot: Snapshot) -> dict[str, RankStartsJson]:
 
 
 def list_incident_starts(summary: IncidentSummary, snapshot: Snapshot) -> list[StartJson]:
-    """The start that ended last is first, because the end of the incident has waited for it."""
+    """Return the starts during an incident.
+
+    That which ended last is first, because the incident has waited for it.
+    """
     names = (summary.incident.name, *summary.merged)
     ranks = snapshot.start_times.ranks
     found = [(rank, start) for rank, starts in ranks.items() for start in starts if start.incident in names]

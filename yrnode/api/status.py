@@ -105,7 +105,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
 
 
 def list_unready_reasons(snapshot: Snapshot) -> dict[str, str]:
-    """Why this node is not ready, by component or group. The empty name stands for the node itself."""
+    """Return why this node is not ready, by component or group. The empty name stands for the node itself."""
     if snapshot.shutting_down:
         return {"": "yrnode is shutting down"}
     reasons = {}
@@ -118,7 +118,7 @@ def list_unready_reasons(snapshot: Snapshot) -> dict[str, str]:
 
 
 def describe_component_cause(component: ComponentView, snapshot: Snapshot) -> str:
-    """Why the component is in its present state, and what it waits for."""
+    """Return why the component is in its present state, and what it waits for."""
     if component.state is ComponentState.READY and component.exit_cause is None:
         return ""
     cause = readiness.get_current_cause(component, snapshot)
@@ -256,7 +256,7 @@ def _build_progress(progress: operation_progress.OperationProgress | None) -> Pr
 
 
 def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) -> list[str]:
-    """What the group needs until it is ready, or until it can start."""
+    """Return what the group needs until it is ready, or until it can start."""
     if not group.should_run:
         return ["yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else "an operator"]
     if group.record.state is GroupState.FAILED:
@@ -282,7 +282,7 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
 
 
 def _build_peer(node: str, snapshot: Snapshot, clock: WallClock) -> PeerJson:
-    """Another node: whether it is registered, and how it differs from this one."""
+    """Describe another node: whether it is registered, and how it differs from this one."""
     own = snapshot.cluster.nodes.get(snapshot.node_name)
     peer = snapshot.cluster.nodes.get(node)
     absence = snapshot.absent_nodes.get(node)
@@ -357,7 +357,10 @@ def build_versions(snapshot: Snapshot) -> VersionsJson:
 
 
 def _has_earlier_start(version: str, snapshot: Snapshot) -> bool:
-    """A new cluster whose nodes have not all arrived yet is not being upgraded."""
+    """Whether a group was started by an earlier version.
+
+    A new cluster whose nodes have not all arrived yet is not being upgraded.
+    """
     return any(_was_started_before(stored.record, version) for stored in snapshot.cluster.records.values())
 
 

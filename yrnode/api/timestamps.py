@@ -6,17 +6,20 @@ from yrnode.model.units import format_time_span
 
 
 def format_timestamp(wall: float) -> str:
-    """Wall seconds as ISO 8601 in UTC, with milliseconds. A wrong clock of another node may lead to any time."""
+    """Format wall seconds as ISO 8601 in UTC, with milliseconds.
+
+    A wrong clock of another node may lead to any time.
+    """
     return datetime.fromtimestamp(max(0.0, wall), timezone.utc).isoformat(timespec="milliseconds")
 
 
 def format_age(then: str, now: str) -> str:
-    """The time between two ISO timestamps."""
+    """Return the time between two ISO timestamps."""
     return format_time_span((datetime.fromisoformat(now) - datetime.fromisoformat(then)).total_seconds())
 
 
 def format_local_time(then: str, now: str) -> str:
-    """An ISO timestamp as the time of day in this host's time zone, with the date unless it is today."""
+    """Format an ISO timestamp as the time of day in this host's time zone, with the date unless it is today."""
     local = datetime.fromisoformat(then).astimezone()
     today = datetime.fromisoformat(now).astimezone()
     return f"{local:%H:%M:%S}" if local.date() == today.date() else f"{local:%Y-%m-%d %H:%M:%S}"

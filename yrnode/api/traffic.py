@@ -44,7 +44,7 @@ Reports = Mapping[str, NodeTraffic | str]
 
 
 def list_later_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
-    """The groups that answer the requests of a prefill group or an encoder. A request counts there."""
+    """Return the groups that answer the requests of a prefill group or an encoder. A request counts there."""
     return list_answering_groups(cluster) if name in list_encoders(cluster) else list_decode_groups(cluster, name)
 
 
@@ -154,7 +154,10 @@ def _list_known(reports: Reports) -> Iterator[NodeTraffic]:
 def _remove_later_tests(
     name: str, later: Mapping[str, tuple[str, ...]], measured: Mapping[str, Traffic]
 ) -> Flow | None:
-    """Each test of a decode rank passes through prefill, and only decode can distinguish it from a client."""
+    """Return a group's rates without the tests of the groups that follow it, or None if those are not measured.
+
+    Each test of a decode rank passes through prefill, and only decode can distinguish it from a client.
+    """
     targets = [measured[target].rates for target in later[name] if target in measured]
     if not targets:
         return None
@@ -180,7 +183,10 @@ def _build_figures(traffic: Traffic | None, rates: Flow | None) -> TrafficFigure
 
 
 def _build_client_figures(rates: Flow, total: TrafficFiguresJson, queued: int) -> TrafficFiguresJson:
-    """A relay times the tokens only of streams, and does not always see their number. The ranks give the rest."""
+    """Combine the relays' figures about clients with those of the ranks.
+
+    A relay times the tokens only of streams, and does not always see their number. The ranks give the rest.
+    """
     first_token_s = rates.estimate_first_token_s()
     if first_token_s is None and total["first_token_s"] is not None:
         mean_wait_s = rates.wait_s / rates.requests if rates.requests else 0.0
@@ -200,7 +206,7 @@ def _round(value: float | None) -> float | None:
 
 
 def _list_endpoints(cluster: Cluster) -> Iterator[EndpointJson]:
-    """The routers, and the servers that clients reach without one."""
+    """Yield the routers, and the servers that clients reach without one."""
     routed = layout.list_router_groups(cluster)
     if router := cluster.router:
         answering = (cluster.groups[name] for name in list_answering_groups(cluster) if name in cluster.groups)

@@ -77,7 +77,7 @@ def _build_script() -> str:
 
 @functools.cache
 def build_content_policy() -> str:
-    """The Content-Security-Policy: only the page's own style, script and server are allowed."""
+    """Return the Content-Security-Policy: only the page's own style, script and server are allowed."""
     return (
         f"default-src 'none'; script-src '{_hash(_build_script())}'; style-src '{_hash(_read_asset('page.css'))}'; "
         "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -106,7 +106,7 @@ def _list_cards(status: StatusJson, writer: CardWriter) -> list[CardJson]:
 
 
 def render_page(status: StatusJson, incidents: Sequence[IncidentFactsJson], events: Sequence[Event]) -> str:
-    """The page with the status, the history of incidents and the latest events, oldest first."""
+    """Render the page with the status, the history of incidents and the latest events, oldest first."""
     parts = {
         "title": escape(f"{status['cluster']} · {status['node']}"),
         "style": _read_asset("page.css"),

@@ -8,7 +8,7 @@ MAX_VALUE_LENGTH = 100
 
 
 def describe_change(old: object, new: object) -> str:
-    """Example: "8 -> 16"."""
+    """Describe a changed value, such as "8 -> 16"."""
     # All keys of a whole group, node or router would not fit into a line.
     is_large = isinstance(old or new, dict) and len(json.dumps(old or new)) > MAX_VALUE_LENGTH
     if is_large and None in (old, new):

@@ -130,7 +130,10 @@ def not_tested(reason: str, **measurements: Unpack[Measurements]) -> CheckResult
 
 
 def untestable(detail: str) -> CheckResult:
-    """yrnode lacks the means for this check. That holds up no start, and becomes a problem if it lasts."""
+    """Return the result of a check that yrnode lacks the means for.
+
+    That holds up no start, and becomes a problem if it lasts.
+    """
     return unknown(detail, passes_gate=True, no_verdict=1)
 
 

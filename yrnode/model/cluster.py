@@ -87,12 +87,15 @@ class OperatorRequest(Extensible):
 
     @property
     def own_command(self) -> OperatorCommand | None:
-        """A node before 0.4.0 copies the command of the previous request, as it does with any unknown field."""
+        """The command that has made this very request, if it is known.
+
+        A node before 0.4.0 copies the command of the previous request, as it does with any unknown field.
+        """
         return self.command if self.command and self.command.seq == self.seq else None
 
     @property
     def is_deploy_stop(self) -> bool:
-        """Such a stop or drain lasts only as long as the lease of `yrnode deploy`."""
+        """Whether `yrnode deploy` has requested this stop or drain, which lasts only as long as its lease."""
         return self.stops_target and self.own_command is not None and self.own_command.note == REQUEST_MARK
 
 
@@ -218,7 +221,7 @@ class ClusterState:
         return self.nodes[node].health.revisions.components.get(component) if node in self.nodes else None
 
     def phase_reports(self, group: str) -> Mapping[str, PhaseReport]:
-        """The phase reports of a group, by node."""
+        """Return the phase reports of a group, by node."""
         return self.reports_by_group.get(group, {})
 
     def with_record(self, group: str, record: GroupRecord, mod_revision: int) -> ClusterState:

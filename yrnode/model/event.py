@@ -201,13 +201,13 @@ class Event(Extensible):
     subject: str = ""
 
     def to_dict(self, substitutes: Mapping[Enum, Enum] | None = None) -> dict[str, Any]:
-        """The JSON of the events file and of `GET /events`, without empty optional fields."""
+        """Return the JSON of the events file and of `GET /events`, without empty optional fields."""
         values = to_json_data(self, substitutes)
         required = ("target", "reason", "message")
         return {name: value for name, value in values.items() if value not in ("", None) or name in required}
 
     def format_line(self) -> str:
-        """Example: `rank/serve/1 stopping (generation 2): killed by SIGKILL`."""
+        """Return the event as one line, such as `rank/serve/1 stopping (generation 2): killed by SIGKILL`."""
         generation = f" (generation {self.generation})" if self.generation else ""
         detail = f" [{self.detail}]" if self.detail else ""
         message = f": {self.message}{detail}" if self.message else detail

@@ -94,12 +94,15 @@ def restore_additions(value: Any, data: Any) -> int:
 
 
 def _dump_unknown(item: Any) -> str:
-    """NaN and infinite numbers become null, because readers of the API accept only standard JSON."""
+    """Return the JSON text of an unknown field.
+
+    NaN and infinite numbers become null, because readers of the API accept only standard JSON.
+    """
     return json.dumps(json.loads(json.dumps(item), parse_constant=lambda _: None), sort_keys=True)
 
 
 def _list_parts(value: Any, data: Any) -> Iterator[tuple[Any, Any]]:
-    """The values inside that may be records, each with its JSON."""
+    """Yield the values inside that may be records, each with its JSON."""
     if value is data:
         # A field without a type.
         return

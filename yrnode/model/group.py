@@ -109,7 +109,7 @@ class GroupRecord(Extensible):
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """Later records are greater. Only an etcd that has lost data has a smaller one than before."""
+        """A key by which later records are greater. Only an etcd that has lost data has a smaller one than before."""
         return self.generation, self.state.order, self.recovery.step
 
 

@@ -459,7 +459,7 @@ def is_consequence(text: str) -> bool:
 
 
 def name_error(text: str, is_start: bool = False) -> str:
-    """The name of the error in a line of a rank's output. Empty if the line has none."""
+    """Return the name of the error in a line of a rank's output. Empty if the line has none."""
     if known := find_known_error(text):
         return known.name
     if is_consequence(text) or not _EXCEPTION.search(text):

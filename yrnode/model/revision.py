@@ -43,16 +43,20 @@ class Revision(Extensible):
 
     @property
     def id(self) -> str:
-        """Example: `7-3fa9c1d2`. It covers the reading and the seeds, so all nodes render the same commands for it.
+        """The revision's ID, such as `7-3fa9c1d2`.
 
-        Seeds add a part in the middle, so the end still identifies the text.
+        It covers the reading and the seeds, so all nodes render the same commands for it. Seeds add a part in the
+        middle, so the end still identifies the text.
         """
         seeds = f"{hash_text(json.dumps(sorted(self.hash_seeds.items())))}-" if self.hash_seeds else ""
         return f"{self.number}-{seeds}{hash_text(self.text, self.reading)}"
 
 
 def hash_text(text: str, reading: str = FIRST_VERSION) -> str:
-    """0.2.0 would take any later reading for its own. With another mark than it expects, it rejects the revision."""
+    """Hash a text together with a mark of its reading.
+
+    0.2.0 would take any later reading for its own. With another mark than it expects, it rejects the revision.
+    """
     marks = {FIRST_VERSION: "", SECOND_VERSION: f"{SECOND_VERSION}\0"}
     marked = marks.get(reading, f"reading {reading}\0") + text
     return hashlib.sha256(marked.encode(errors="surrogatepass")).hexdigest()[:8]

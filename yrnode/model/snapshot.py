@@ -149,7 +149,7 @@ class ComponentView:
         return [check.name for check in self.spec.gates if not self.checks[check.name].passed]
 
     def get_result(self, check: CheckName) -> CheckResult:
-        """The last one. It is unknown if the component has no such check."""
+        """Return the last result of a check. It is unknown if the component has no such check."""
         return self.checks.get(check, _NO_HISTORY).last_result
 
     def fails_now(self, check: CheckName) -> bool:
@@ -208,7 +208,7 @@ class GroupView:
         return self.record.recovery.list_remaining_nodes(self.nodes)
 
     def get_started_generation(self, member: ComponentView) -> int:
-        """The generation that the member was started for."""
+        """Return the generation that the member was started for."""
         return member.group_generation if self.kind is GroupKind.CACHE else member.generation
 
     def must_stop(self, member: ComponentView) -> bool:
@@ -554,7 +554,7 @@ class Snapshot(NodeView, Moment):
     """All that the node knows at one moment. It cannot be changed."""
 
     def __setattr__(self, name: str, value: object) -> None:
-        """A frozen dataclass cannot have a mutable base, so this accepts only the assignments of the constructor."""
+        """Accept only the assignments of the constructor, because a frozen dataclass cannot have a mutable base."""
         if name in vars(self) or name not in self.__dataclass_fields__:
             raise FrozenInstanceError(f"cannot assign to field {name!r}")
         vars(self)[name] = value
@@ -579,20 +579,23 @@ class Snapshot(NodeView, Moment):
         return by_tier
 
     def list_members(self, group: GroupView) -> list[ComponentView]:
-        """The group's components on this node."""
+        """Return the group's components on this node."""
         return [self.components[name] for name in group.members]
 
     def list_remaining_members(self, group: GroupView) -> list[ComponentView]:
-        """The same without the ranks that the generation has lost."""
+        """Return the group's components on this node, without the ranks that the generation has lost."""
         lost = group.record.recovery.lost_ranks
         return [self.components[name] for name in group.members if name not in lost]
 
     def list_lower_components(self, tier: Tier) -> Iterator[ComponentView]:
-        """The components that start before this tier. Grouped once: a search for every rank would be quadratic."""
+        """Return the components that start before this tier.
+
+        Grouped once: a search for every rank would be quadratic.
+        """
         return (c for other, found in self._components_by_tier.items() if other.order < tier.order for c in found)
 
     def list_higher_components(self, tier: Tier) -> Iterator[ComponentView]:
-        """The components that start after this tier."""
+        """Return the components that start after this tier."""
         return (c for other, found in self._components_by_tier.items() if other.order > tier.order for c in found)
 
     @property

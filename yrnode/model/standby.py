@@ -27,10 +27,10 @@ class StandbyStatus:
 
 
 def get_standby_name(rank: str) -> str:
-    """Takes the place of a component's name in marks, records and file names."""
+    """Return the name that stands for a rank's standby in marks, records and file names."""
     return f"{rank}.standby"
 
 
 def list_marked_names(specs: Iterable[ComponentSpec]) -> set[str]:
-    """The names of these components and of their standbys. Processes with another name are leftovers."""
+    """Return the names of these components and of their standbys. Processes with another name are leftovers."""
     return {name for s in specs for name in ((s.name, get_standby_name(s.name)) if s.standby else (s.name,))}

@@ -34,7 +34,7 @@ class StartHistory:
 
 
 def list_changes(old: StartFacts, new: StartFacts) -> list[str]:
-    """Example: "vllm 0.32.0 -> 0.33.0", "/models/a/config.json"."""
+    """List what has changed, such as "vllm 0.32.0 -> 0.33.0" or "/models/a/config.json"."""
     versions = [
         f"{name} {old.versions.get(name, 'none')} -> {new.versions.get(name, 'none')}"
         for name in _list_differing(old.versions, new.versions)

@@ -10,7 +10,7 @@ QUESTION_END = "[y/N] "
 
 
 def sanitize_text(value: object) -> str:
-    """Text on one line, without characters that control the terminal: it may be the output of other programs."""
+    """Put a text on one line, without characters that control the terminal: it may be another program's output."""
     if value is None or value == "":
         return "-"
     return "".join(c if c.isprintable() else " " for c in str(value))

@@ -84,7 +84,7 @@ class Flow:
         return self.token_gaps_s / self.token_gaps if self.token_gaps else None
 
     def estimate_first_token_s(self) -> float | None:
-        """The median, interpolated within its bucket. Beyond the last bound, it is that bound."""
+        """Return the median, interpolated within its bucket. Beyond the last bound, it is that bound."""
         remaining = sum(self.first_tokens.values()) / 2
         lower = 0.0
         for bound in sorted(self.first_tokens, key=float):

@@ -59,7 +59,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_time_span(seconds: float) -> str:
-    """A time in its two largest units: "2 min 10 s"."""
+    """Format a time in its two largest units: "2 min 10 s"."""
     seconds = max(int(seconds), 0)
     for unit, size, smaller_unit, smaller in (("d", 86400, "h", 3600), ("h", 3600, "min", 60), ("min", 60, "s", 1)):
         if seconds >= size:

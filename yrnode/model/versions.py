@@ -34,7 +34,7 @@ class ClusterVersion(Extensible):
 
 @lru_cache
 def parse_version(version: str) -> tuple[int, ...]:
-    """The numbers of a version, for comparisons. A text without them counts as the first version."""
+    """Return the numbers of a version, for comparisons. A text without them counts as the first version."""
     found = _NUMBERS.match(version)
     return tuple(map(int, found.groups())) if found else parse_version(FIRST_VERSION)
 

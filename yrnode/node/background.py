@@ -113,7 +113,7 @@ class BackgroundTasks:
             self._emit_failure(name, error, next_step, event)
 
     def handle_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """The event loop's handler. Without it, the error of a callback is only logged."""
+        """Report the error of a callback, which the event loop's default handler would only log."""
         if "handle" in context and "exception" in context:
             self.report_error("callback", context["exception"], "continuing")
         else:

@@ -11,7 +11,10 @@ from yrnode.policy import plan
 
 
 def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Action]:
-    """Each explanation runs in a context of `catch`. If it fails, the action stays as it was decided."""
+    """Return the actions that `policy/` decides, with their explanations added.
+
+    Each explanation runs in a context of `catch`. If it fails, the action stays as it was decided.
+    """
     actions = plan.decide_actions(snapshot, catch)
     busy_groups: set[str] = set()
     for index, action in enumerate(actions):

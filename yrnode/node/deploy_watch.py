@@ -33,6 +33,6 @@ async def observe_deployment(state: NodeState) -> None:
 
 
 def _is_lease_held() -> bool:
-    """The agent of `deploy` locks the installation, which the container shares with its host."""
+    """Whether the agent of `deploy` has locked the installation, which the container shares with its host."""
     with open_fd(INSTALL_DIR, os.O_RDONLY) as fd:
         return not try_lock(fd, fcntl.LOCK_SH)

@@ -176,7 +176,7 @@ class PersistedState:
 
 
 def describe_save_error(save: Future[None]) -> str:
-    """Why a save that has ended has failed, or an empty string."""
+    """Return why a save that has ended has failed, or an empty string."""
     error = save.exception()
     if isinstance(error, OSError) and error.strerror:
         # The error of a write has no file name.

@@ -70,7 +70,7 @@ class NodeState(NodeView):
         self._set(replace(self.components[name], instance=instance, pid=pid, started_ticks=started_ticks))
 
     def record_exit(self, name: str, cause: Cause, at: float) -> None:
-        """The instance has exited, or could not be launched. `at`: monotonic seconds."""
+        """Record that the instance has exited, or could not be launched. `at`: monotonic seconds."""
         if len(cause.detail) > MAX_DETAIL_LENGTH:
             cause = replace(cause, detail=shorten_text(self.redact(cause.detail), MAX_DETAIL_LENGTH))
         self._set(replace(self.components[name], exit_cause=self.redact_cause(cause), exited_at=at))
@@ -82,7 +82,7 @@ class NodeState(NodeView):
             self._set_group(fault_reports.replace_report(self.groups[view.spec.group], replaced, fault))
 
     def record_cleanup(self, name: str, blocker: Cause | None) -> None:
-        """The clean-up before a start has ended. `blocker`: why the component cannot start."""
+        """Record the end of the clean-up before a start. `blocker`: why the component cannot start."""
         blocker = blocker and self.redact_cause(blocker)
         self._set(replace(self.components[name], cleanup_done=blocker is None, cleanup_blocker=blocker))
 
@@ -132,7 +132,7 @@ class NodeState(NodeView):
             self._set(replace(view, breaker=breaker, key_defect=key_defect))
 
     def reset_checks(self, name: str) -> None:
-        """Failures during the start do not count against the running instance."""
+        """Reset the checks' histories, so that failures during the start do not count afterwards."""
         view = self.components[name]
         checks = {name: transitions.reset_history(history) for name, history in view.checks.items()}
         self._set(replace(view, checks=checks))
@@ -172,7 +172,7 @@ class NodeState(NodeView):
         self._set_group(replace(self.groups[name], restart_request=cause))
 
     def mark_fault_injected(self, name: str) -> None:
-        """The next failure of the component comes from a drill and is not counted."""
+        """Record that the component's next failure comes from a drill and is not counted."""
         self._set(replace(self.components[name], fault_injected=True))
 
     def accept_request(self, target: str, request: OperatorRequest) -> None:

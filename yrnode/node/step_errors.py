@@ -27,7 +27,7 @@ class StepErrors:
             background.report_error(step, e, "continuing without it", EventType.RECONCILE_FAILED)
 
     def update_failures(self, now: float) -> None:
-        """Called at the end of each reconcile."""
+        """Report the steps that have failed, at the end of each reconcile."""
         previous = self._node_state.failed_tasks
         errors = self._errors.items()
         found = {step: background.count_failure(previous.get(step), step, error, now) for step, error in errors}

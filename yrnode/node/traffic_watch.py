@@ -72,7 +72,10 @@ class TrafficWatch:
         self._compare_replicas(traffic if busy[:1] == [state.node_name] else {})
 
     def _list_busy_nodes(self, nodes: list[str], reports: Reports) -> list[str]:
-        """A prefill rank has requests only in some of the readings."""
+        """Return the nodes that have had clients recently.
+
+        A prefill rank has requests only in some of the readings.
+        """
         now = time.monotonic()
         self._busy_at |= {
             node: now for node, groups in reports.items() if any(t.has_clients for t in groups.values())
@@ -80,7 +83,10 @@ class TrafficWatch:
         return [node for node in nodes if now - self._busy_at.get(node, -math.inf) < WINDOW_S]
 
     async def _ask_others(self, cluster: Cluster, position: int, count: int) -> None:
-        """Later nodes ask less often, or the requests would grow with the square of the cluster's size."""
+        """Read the other nodes' traffic when that is due.
+
+        Later nodes read less often, or the requests would grow with the square of the cluster's size.
+        """
         if time.monotonic() - self._asked_at >= compute_period_s(count) * max(1, position):
             reports = await self.peers.read_reports(cluster, self.state.absent_nodes)
             known = {node: report for node, report in reports.items() if not isinstance(report, str)}

@@ -25,7 +25,7 @@ def reset_history(history: CheckHistory) -> CheckHistory:
 
 
 def get_decision_inputs(history: CheckHistory) -> tuple[object, ...]:
-    """A repeated success needs no reconcile of its own."""
+    """Return the parts of a check's history that decisions read, so that a repeated success causes no reconcile."""
     result = history.last_result
     return result.status, result.measurements, history.consecutive_failures, history.failing, history.passed
 
@@ -65,7 +65,10 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
 
 
 def _update_failures(view: ComponentView, cause: Cause, now: float) -> ComponentView:
-    """A stop by an operator clears the history: the next start is a new attempt."""
+    """Return the view with its last failure and its failure count updated for a stop.
+
+    A stop by an operator clears the history: the next start is a new attempt.
+    """
     if cause.reason is Reason.OPERATOR:
         return replace(view, last_failure=None, failure_count=0)
     previous = view.last_failure and view.last_failure.cause.reason

@@ -55,7 +55,7 @@ class WarningEvents:
         self._reported = {key for key in self._reported if key[1] in instances}
 
     def compare_headline(self, headline: Headline) -> None:
-        """A change is another state, or another condition of a part."""
+        """Emit an event if the headline has another state, or a part has another condition."""
         outline = headline.state, {name: part.condition for name, part in headline.parts.items()}
         # A new daemon has not read etcd yet, which changes nothing for users.
         is_unread = self._headline_outline is None and headline.state is ServingState.UNKNOWN
@@ -85,7 +85,7 @@ class WarningEvents:
             self._emit_event(component, EventType.STARTING_SLOWLY, cause)
 
     def _detect_blocked_cleanup(self, component: ComponentView) -> None:
-        """One event for each blocked clean-up. The status shows what it is waiting for at present."""
+        """Emit one event for each blocked clean-up. The status shows what it is waiting for at present."""
         cause = component.cause
         if component.state is not ComponentState.CLEANING or cause is None or cause.reason not in HOST_PROBLEMS:
             return

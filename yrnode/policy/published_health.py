@@ -44,7 +44,10 @@ PEERS_CHECK: CheckName = "peers"
 
 
 def build_health(snapshot: Snapshot) -> NodeHealth:
-    """Each fault is also shown as a problem. Add a problem that must decide nothing in `node/detectors.py`."""
+    """Return the health that this node publishes.
+
+    Each fault is also shown as a problem. Add a problem that must decide nothing in `node/detectors.py`.
+    """
     by_component = find_component_faults(snapshot)
     of_groups = [*_find_mixed_images(snapshot), *_find_waiting_engines(snapshot)]
     of_service = list(_find_failed_service(snapshot))
@@ -88,7 +91,7 @@ def find_component_faults(snapshot: Snapshot) -> dict[str, Problem]:
 
 
 def _list_rank_faults(found: Iterable[Problem]) -> tuple[RankFault, ...]:
-    """One stands for all of its group and reason, so that the node's key does not grow with its ranks."""
+    """Return one fault for each group and reason, so that the node's key does not grow with its ranks."""
     equal = group_pairs(((each.interrupts, each.cause.reason), each.cause) for each in found if each.interrupts)
     return tuple(RankFault(group, replace(causes[0], detail="")) for (group, _), causes in equal.items())
 
@@ -99,7 +102,7 @@ def _awaits_router_rollout(snapshot: Snapshot) -> bool:
 
 
 def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
-    """The most serious ones are first, because only the first ones are published."""
+    """Put the most serious problems first, because only the first ones are published."""
     return tuple(sorted(problems, key=lambda problem: (not problem.interrupts, not problem.blocks)))
 
 
@@ -195,7 +198,10 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
 
 
 def _find_mixed_images(snapshot: Snapshot) -> Iterator[Problem]:
-    """One problem for each held group. It is an unplanned outage from the end of this node's stop."""
+    """Yield a problem for each group that is held because its nodes run different images.
+
+    It is an unplanned outage from the end of this node's stop.
+    """
     if not snapshot.revisions.own_image or not snapshot.cluster_synced or images.find_missed_image(snapshot):
         return
     for name, group in snapshot.groups.items():
@@ -217,7 +223,10 @@ def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | No
 
 
 def _find_failed_handoff(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
-    """Behind a proxy the rank serves without the handoff, so its failing check is only a warning."""
+    """Return a problem if the rank fails the handoff that the relay needs.
+
+    Behind a proxy the rank serves without the handoff, so its failing check is only a warning.
+    """
     cause = find_failed_handoff(rank) if rank.state is ComponentState.READY else None
     if cause is None or not snapshot.router_layout.hands_off:
         return None
@@ -258,7 +267,10 @@ def find_stuck_starts(snapshot: Snapshot) -> dict[str, Problem]:
 
 
 def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
-    """An engine that waits for an instruction passes its health check. Its recovery may be postponed."""
+    """Yield a problem for each engine fault whose recovery is postponed.
+
+    An engine that waits for an instruction passes its health check. Its recovery may be postponed.
+    """
     for group in snapshot.groups.values():
         fault = None if group.record.recovery.is_active else find_engine_fault(group, snapshot)
         is_postponed = not snapshot.cluster_synced or snapshot.write_rejection is not None
@@ -286,7 +298,7 @@ def _is_service_down(snapshot: Snapshot) -> bool:
 
 
 def list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
-    """See `NodeHealth.routed_groups`."""
+    """Return the groups to which this node's router passes requests: see `NodeHealth.routed_groups`."""
     router = snapshot.components.get(ROUTER)
     status = snapshot.router
     if router is None:
@@ -301,7 +313,10 @@ def list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
 
 
 def _awaits_first_test(router: ComponentView, snapshot: Snapshot) -> bool:
-    """A fault right after the first SERVING gets a remedy only if the test has passed by then."""
+    """Whether the router has just become ready, and its first test is pending.
+
+    A fault right after the first SERVING gets a remedy only if the test has passed by then.
+    """
     history = router.checks.get(ladder.COMPLETION_CHECK)
     if history is None or history.passed or history.consecutive_failures or snapshot.ladder.passed_with:
         return False

@@ -61,7 +61,7 @@ def adopt_instance(
 
 
 def _adopt_unrecorded_process(instance: Instance) -> Instance | None:
-    """Yrnode ended after it had written the record, and before it could add the process. Find that by its mark."""
+    """Adopt a process by its mark, if yrnode ended after it wrote the record and before it added the process."""
     for process in instance.list_processes():
         if process.leads_session:
             process_id = ProcessId.from_process(process)
@@ -73,8 +73,10 @@ def _adopt_unrecorded_process(instance: Instance) -> Instance | None:
 
 
 def _find_own_process(process_id: ProcessId | None, instance: Instance) -> ProcessInfo | None:
-    """The running process if it is proven to be the instance's. If it is foreign, the record forgets its processes,
-    so that no foreign session counts as the instance's."""
+    """Return the running process if it is proven to be the instance's.
+
+    If it is foreign, the record forgets its processes, so that no foreign session counts as the instance's.
+    """
     process = process_id.find_process() if process_id is not None else None
     if process is None or process.has_exited:
         return None

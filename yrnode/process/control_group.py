@@ -50,15 +50,15 @@ class ControlGroup:
         return [path for path in paths if os.path.exists(path)]
 
     def count_oom_kills(self) -> int:
-        """Includes processes that were killed because the whole host was out of memory."""
+        """Count the group's OOM kills, also those because the whole host was out of memory."""
         return sum(read_numbers(path).get("oom_kill", 0) for path in self._oom_files)
 
     def count_rejected_tasks(self) -> int:
-        """Grows when a limit prevents a new process or thread, possibly by more than one."""
+        """Return a counter that grows when a limit prevents a new process or thread, possibly by more than one."""
         return sum(read_numbers(path).get("max", 0) for path in self._task_files)
 
     def read_limits(self, controller: str) -> list[ResourceLimit]:
-        """The limits for "memory" or "pids" of the group and its ancestors, the one with the least room first."""
+        """Return the limits for "memory" or "pids" of the group and its ancestors, the tightest one first."""
         limits = []
         for directory in self._directories[controller]:
             for maximum_file, usage_file, peak_file in _LIMIT_FILES[controller]:
@@ -69,7 +69,7 @@ class ControlGroup:
 
 
 def _list_directories(root: Path, controller: str) -> list[Path]:
-    """The directory of this process's group, and then those of its visible ancestors."""
+    """Return the directory of this process's group, and then those of its visible ancestors."""
     entries = [line.split(":", 2) for line in read_text(root / "proc/self/cgroup").splitlines()]
     paths = {name: Path(path) for _, names, path in entries for name in names.split(",")}
     # The line of version 2 names no controller. It has those that version 1 does not use.
@@ -93,5 +93,5 @@ def _read_number(path: Path) -> int | None:
 
 
 def read_numbers(path: Path) -> dict[str, int]:
-    """Lines such as `MemFree: 12 kB` and `active_file 12`."""
+    """Read the numbers from lines such as `MemFree: 12 kB` and `active_file 12`, by name."""
     return {name: int(number) for name, number in _NUMBER_LINE.findall(read_text(path))}

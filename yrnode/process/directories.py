@@ -59,7 +59,10 @@ def prepare_access_log(spec: ComponentSpec) -> None:
 
 
 def _create_marked_directory(directory: Path) -> None:
-    """An existing one gets no mark, because `log_dir` may be shared with other programs."""
+    """Create a directory with yrnode's mark.
+
+    An existing one gets none, because `log_dir` may be shared with other programs.
+    """
     if os.path.lexists(directory):
         return
     make_passable(directory)
@@ -111,8 +114,10 @@ def _give_directories(spec: ComponentSpec, uid: int, gid: int) -> None:
 
 
 def list_foreign_entries(data_dir: Path) -> list[str]:
-    """The entries of etcd's data directory that are not etcd's: an operator may have named a directory with
-    others."""
+    """Return the entries in etcd's data directory that are not etcd's.
+
+    An operator may have named a directory that has other content.
+    """
     own = ("member", "yrnode.json", "lost+found", ".")
     return sorted(name for name in os.listdir(data_dir) if not name.startswith(own))
 
@@ -162,7 +167,7 @@ def is_private(path: Path) -> bool:
 
 
 def _encode_acl(owner_rights: int, users: Collection[int], user_rights: int) -> bytes:
-    """An ACL with these rights for the owner and for these users, and none for others."""
+    """Return an ACL with these rights for the owner and for these users, and none for others."""
     entries = [
         (_OWNER, owner_rights, _NO_ID),
         *((_USER, user_rights, uid) for uid in sorted(set(users))),

@@ -78,7 +78,7 @@ class Instance:
 
     @property
     def watched_pids(self) -> set[int]:
-        """Processes whose exit status belongs to this instance."""
+        """The pids of the processes whose exit status belongs to this instance."""
         return {w.process.pid for w in self._list_watchers() if w.exit is None}
 
     def _list_watchers(self) -> list[ExitWatcher]:
@@ -148,7 +148,7 @@ class Instance:
             self._record_main(process)
 
     def list_processes(self, table: ProcessTable | None = None) -> list[ProcessInfo]:
-        """All running processes of this instance."""
+        """Return all running processes of this instance."""
         return list_instance_processes(self.record, self.spec.log_file, table, self._users)
 
     def find_main(self) -> bool:
@@ -217,7 +217,7 @@ class Instance:
         return processes
 
     def _read_shared_memory(self, processes: list[ProcessInfo]) -> set[SharedMemorySegment]:
-        """The shared memory that these processes map and that this instance created.
+        """Return the shared memory that these processes map and that this instance created.
 
         Files that are older than the instance, belong to another user or are not named as engines name theirs may be
         somewhere else in use: users keep model weights in /dev/shm.
@@ -236,7 +236,7 @@ class Instance:
         }
 
     def remove_record(self) -> None:
-        """Called in a thread when all processes have ended. OSError if it fails."""
+        """Remove the record, from a thread, once all processes have ended. Raises OSError."""
         self._record_lane.submit(lambda: self.record_path.unlink(missing_ok=True)).result()
 
     def close(self) -> None:

@@ -17,13 +17,15 @@ COLOUR = re.compile(r"\x1b\[[\d;]*m")
 
 
 def format_header(name: str, instance: str, generation: int) -> bytes:
-    """The line that begins the output of an instance."""
+    """Return the line that begins the output of an instance."""
     return f"--- yrnode: {name} instance {instance} generation {generation}\n".encode()
 
 
 def read_instance_output(path: Path, instance: str) -> list[str]:
-    """The last lines that this instance wrote, at most 128 KiB, also from rotated files, without colours. Empty if
-    none can be read."""
+    """Return the last lines that this instance wrote, at most 128 KiB, also from rotated files, without colours.
+
+    Empty if none can be read.
+    """
     output = b""
     marker = f" instance {instance} "
     for file in (path, *reversed(list_rotated_files(path))):
@@ -35,7 +37,7 @@ def read_instance_output(path: Path, instance: str) -> list[str]:
 
 
 def read_blocks_backwards(path: Path, instance: str) -> Iterator[str]:
-    """All that this instance wrote, in blocks of whole lines, the last block first."""
+    """Return all that this instance wrote, in blocks of whole lines, the last block first."""
     rest = b""
     marker = f" instance {instance} generation ".encode()
     for block in _read_files_backwards(path):
@@ -65,7 +67,7 @@ class OutputReader:
         self._offset = 0
 
     def read_new_lines(self) -> str:
-        """The complete lines since the previous call, at most the last 128 KiB. Empty if none can be read."""
+        """Return the complete lines since the previous call, at most the last 128 KiB. Empty if none can be read."""
         try:
             with open_regular(self._path) as file:
                 size = os.fstat(file.fileno()).st_size
@@ -81,7 +83,7 @@ class OutputReader:
 
 
 def read_end(path: Path, max_bytes: int) -> bytes:
-    """The last bytes of a file, none if it cannot be read."""
+    """Return the last bytes of a file, none if it cannot be read."""
     try:
         with open(path, "rb") as f:
             f.seek(max(0, os.fstat(f.fileno()).st_size - max_bytes))

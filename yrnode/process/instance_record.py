@@ -79,7 +79,7 @@ class InstanceRecord(Extensible):
         return Path(self.state_dir) / self.component.replace("/", "-")
 
     def save(self, path: Path) -> None:
-        """OSError if it cannot be written."""
+        """Write the record. Raises OSError."""
         json_file.write_json(path, make_valid(InstanceRecord, to_json_data(self)))
 
 

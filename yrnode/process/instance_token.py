@@ -34,19 +34,19 @@ _TOKEN = re.compile(r"([0-9]{1,11})\.([0-9]{1,11})\.[0-9a-f]{64}")
 
 
 def make_token(state_dir: Path, mark: str, generation: int = 0, group_generation: int = 0) -> str:
-    """The token of a new instance. Creates the key if there is none. OSError if it cannot be written."""
+    """Return the token of a new instance, and create the key if there is none. Raises OSError if that fails."""
     with _KEY_LOCK:
         key = read_text(state_dir / KEY_FILE).strip() or _create_key(state_dir)
     return _sign(key, mark, generation, group_generation)
 
 
 def verify_token(state_dir: Path, mark: str, token: str) -> tuple[int, int] | None:
-    """The generations of the instance and of its group, None if yrnode did not make the token."""
+    """Return the generations of the instance and of its group, None if yrnode did not make the token."""
     return _verify(read_text(state_dir / KEY_FILE).strip(), mark, token)
 
 
 def scan_marked_processes(prefix: str, state_dir: Path) -> dict[str, list[ProcessInfo]]:
-    """The running processes with a proven mark that begins with `prefix`, by mark.
+    """Return the running processes with a proven mark that begins with `prefix`, by mark.
 
     Without this process: it may have been started from the shell of a component.
     """
@@ -66,7 +66,7 @@ def scan_marked_processes(prefix: str, state_dir: Path) -> dict[str, list[Proces
 
 
 def list_component_users(state_dir: Path) -> set[int]:
-    """The users that components have run as: each owns the directory of its component in `state_dir`."""
+    """Return the users that components have run as: each owns the directory of its component in `state_dir`."""
     users = {os.geteuid()}
     with contextlib.suppress(OSError), os.scandir(state_dir) as entries:
         users |= {os.stat(entry).st_uid for entry in entries if entry.is_dir()}

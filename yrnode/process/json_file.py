@@ -34,7 +34,7 @@ def write_json(path: Path, value: Any) -> None:
 
 
 def read_json(path: Path) -> dict[str, Any] | None:
-    """The object in the file, None if there is no file. UnreadableFile for everything else."""
+    """Return the object in a file, or None if there is no file. Raises UnreadableFile for everything else."""
     try:
         with open(path, "rb") as f:
             content = f.read(MAX_FILE_BYTES + 1)

@@ -123,7 +123,7 @@ def launch_instance(
 def create_record(
     component: str, owner: InstanceOwner, instance: str, generations: tuple[int, int], started_ticks: int
 ) -> InstanceRecord:
-    """The record of an instance without its processes. `generations`: the instance's and that of its group."""
+    """Return the record of an instance without its processes. `generations`: the instance's and that of its group."""
     mark = f"{owner.name}/{component}/{instance}"
     token = instance_token.make_token(owner.state_dir, mark, *generations)
     boot_id = process_table.read_boot_id()
@@ -132,7 +132,7 @@ def create_record(
 
 
 def build_environment(spec: ComponentSpec, record: InstanceRecord) -> dict[str, str]:
-    """The whole environment of the program: it inherits nothing from yrnode."""
+    """Return the whole environment of the program: it inherits nothing from yrnode."""
     variables = {name: value for name, value in spec.env.items() if value != NIC_PLACEHOLDER}
     marks = record.marks.to_environment()
     # A mark comes first: vLLM's processes get no titles if a library sets the first variable again, as PyTorch does.

@@ -31,7 +31,7 @@ _MAX_LINE_BYTES = 64 * 1024
 
 
 def list_rotated_files(path: Path) -> list[Path]:
-    """The rotated files of a log, oldest first."""
+    """Return the rotated files of a log, oldest first."""
     found = []
     for name in list_directory(path.parent):
         base, _, number = name.rpartition(".")
@@ -61,16 +61,15 @@ def rotate_log(path: Path, max_bytes: int = MAX_BYTES, keep: int = MAX_ROTATED_F
 
 
 def get_used_bytes(info: os.stat_result) -> int:
-    """The size on disk: a writer that does not append leaves a hole at the beginning of a truncated file."""
+    """Return the size on disk: a writer that does not append leaves a hole at the beginning of a truncated file."""
     return min(info.st_size, info.st_blocks * 512)
 
 
 def check_removed_output(pid: int, log: tuple[int, int], max_bytes: int = MAX_BYTES) -> int | None:
-    """The size of a removed log that a process still writes to. None if the log exists, or if it writes somewhere
-    else.
+    """Return the size of a removed log that a process still writes to.
 
-    Such a log cannot be read any more, but fills the disk. It is truncated at `max_bytes`. `log`: its device and
-    inode.
+    None if the log exists, or if it writes somewhere else. Such a log cannot be read any more, but fills the disk. It
+    is truncated at `max_bytes`. `log`: its device and inode.
     """
     try:
         fd = os.open(f"/proc/{pid}/fd/1", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -111,7 +110,7 @@ def _rotate(fd: int, info: os.stat_result, path: Path, max_bytes: int, keep: int
 
 
 def _find_start(fd: int, offset: int) -> int:
-    """Where the copy begins: after a hole, or at the next line if older output is left out."""
+    """Return where the copy begins: after a hole, or at the next line if older output is left out."""
     try:
         start = os.lseek(fd, offset, os.SEEK_DATA)
     except OSError:
@@ -122,7 +121,7 @@ def _find_start(fd: int, offset: int) -> int:
 
 
 def _create_copy(fd: int, start: int, size: int, copy: Path) -> tuple[int, int] | None:
-    """The descriptor of the copy and its size. None without a copy if the disk is full."""
+    """Return the descriptor of the copy and its size. None without a copy if the disk is full."""
     file_system = os.statvfs(copy.parent)
     if file_system.f_bavail * file_system.f_frsize >= size:
         try:

@@ -59,7 +59,7 @@ def list_instance_processes(
     table: ProcessTable | None = None,
     users: InstanceUsers | None = None,
 ) -> list[ProcessInfo]:
-    """The running processes of a recorded instance. `log` is that of its component.
+    """Return the running processes of a recorded instance. `log` is that of its component.
 
     With `users`, only rule 4 needs a file outside of /proc.
     """

@@ -41,7 +41,10 @@ def create_file(path: Path, mode: int) -> int:
 
 @contextlib.contextmanager
 def open_fd(path: Path | str, flags: int, directory_fd: int | None = None) -> Iterator[int]:
-    """A file descriptor that is closed at the end of the block. `directory_fd`: where a relative path begins."""
+    """Yield a file descriptor that is closed at the end of the block.
+
+    `directory_fd`: where a relative path begins.
+    """
     fd = os.open(path, flags | os.O_CLOEXEC, dir_fd=directory_fd)
     try:
         yield fd
@@ -60,7 +63,7 @@ def open_regular(path: Path) -> BinaryIO:
 
 
 def walk_files(top: Path | str, max_entries: int = 100_000) -> Iterator[str]:
-    """The files below a directory, links not followed and unreadable directories left out.
+    """Yield the files below a directory, links not followed and unreadable directories left out.
 
     os.walk fails if a component's user has nested a thousand directories.
     """
@@ -85,7 +88,7 @@ def read_text(path: Path | str) -> str:
 
 
 def list_directory(path: Path | str) -> list[str]:
-    """The sorted names in a directory, none if it cannot be read."""
+    """Return the sorted names in a directory, none if it cannot be read."""
     try:
         return sorted(os.listdir(path))
     except OSError:
@@ -101,7 +104,7 @@ def find_status(path: Path | str, *, follow_symlinks: bool = False) -> os.stat_r
 
 
 def get_owner(path: Path | str) -> int | None:
-    """The uid of the file's owner, None if the file does not exist. Links are not followed."""
+    """Return the uid of the file's owner, None if the file does not exist. Links are not followed."""
     return status.st_uid if (status := find_status(path)) else None
 
 
@@ -128,11 +131,11 @@ def remove_tree(top: Path) -> None:
 
 
 def parse_mounts(mountinfo: str) -> dict[str, str]:
-    """The file system of each mount point. Of several mounts on one directory, the last one is visible."""
+    """Return the file system of each mount point. Of several mounts on one directory, the last one is visible."""
     lines = (line.partition(" - ") for line in mountinfo.splitlines())
     return {left.split()[4].replace("\\040", " "): right.split()[0] for left, _, right in lines if right}
 
 
 def find_existing_parent(path: Path) -> Path:
-    """The path itself if it exists, or else the nearest directory above it that does."""
+    """Return the path itself if it exists, or else the nearest directory above it that does."""
     return next((place for place in (path, *path.parents) if place.exists()), path)

@@ -34,7 +34,7 @@ def open_pidfd(pid: int) -> int | None:
 
 @contextlib.contextmanager
 def use_pidfd(pid: int) -> Iterator[int | None]:
-    """The result of `open_pidfd`, which is closed at the end of the block."""
+    """Yield the result of `open_pidfd`, which is closed at the end of the block."""
     pidfd = open_pidfd(pid)
     try:
         yield pidfd

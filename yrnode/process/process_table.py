@@ -66,7 +66,7 @@ class ProcessInfo:
 
 
 def read_process(pid: int) -> ProcessInfo | None:
-    """The process, also a zombie, or None if there is none with this pid."""
+    """Return the process, also a zombie, or None if there is none with this pid."""
     try:
         fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
     except (FileNotFoundError, ProcessLookupError, PermissionError):
@@ -103,8 +103,10 @@ def find_process(pid: int, start_ticks: int) -> ProcessInfo | None:
 
 
 def list_processes() -> Iterator[ProcessInfo]:
-    """All processes, also those that start meanwhile: otherwise the child of a process that has just ended could be
-    missed."""
+    """Yield all processes, also those that start meanwhile.
+
+    Otherwise the child of a process that has just ended could be missed.
+    """
     seen: set[str] = set()
     for _ in range(_MAX_LISTINGS):
         new = [entry for entry in os.listdir("/proc") if entry.isdigit() and entry not in seen]
@@ -140,7 +142,7 @@ class ProcessTable:
         self._marks: dict[int, InstanceMarks] = {}
 
     def read_marks(self, processes: Iterable[ProcessInfo], uids: Collection[int]) -> dict[int, InstanceMarks]:
-        """The marks by pid, of processes of these users only: those of other users prove nothing."""
+        """Return the marks by pid, of processes of these users only: those of other users prove nothing."""
         # PID 1 is no component. Often it has no environment, and reading that would take several attempts each time.
         pids = [p.pid for p in processes if p.uid in uids and p.pid != 1]
         self._marks |= _read_marks([pid for pid in pids if pid not in self._marks])
@@ -161,11 +163,11 @@ def _read_marks(pids: Collection[int]) -> dict[int, InstanceMarks]:
 
 
 def _read_environments(pids: Collection[int]) -> dict[int, bytes]:
-    """The environments by pid, empty if a process has ended or cannot be read.
+    """Return the environments by pid, empty if a process has ended or cannot be read.
 
     While a process executes a new program (execve), its environment is empty for an instant, and it would pass for a
-    foreign process. Therefore empty ones are read again for some milliseconds, all of them together. On a busy
-    node execve takes longer, so those that are known to get an environment have more time.
+    foreign process. Therefore empty ones are read again for some milliseconds, all of them together. On a busy node
+    execve takes longer, so those that are known to get an environment have more time.
     """
     environments = {pid: read_environment(pid) for pid in pids}
     empty = [pid for pid, environment in environments.items() if not environment and _is_program(pid)]
@@ -206,7 +208,7 @@ def read_environment(pid: int) -> bytes:
 
 
 def read_proc_file(path: str) -> bytes:
-    """The content of a file in /proc, in two thirds of the time that `open` takes. OSError as there."""
+    """Read a file in /proc, in two thirds of the time that `open` takes. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         parts = []
@@ -218,7 +220,7 @@ def read_proc_file(path: str) -> bytes:
 
 
 def read_resident_bytes(pid: int) -> int:
-    """0 if the process has ended."""
+    """Return the resident memory of a process, or 0 if it has ended."""
     try:
         return int(read_proc_file(f"/proc/{pid}/statm").split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:
@@ -236,7 +238,10 @@ def describe_process(pid: int | None) -> str:
 
 
 def format_command(pid: int) -> str:
-    """The command line in one line of at most 200 characters, without secrets. Empty if the process has ended."""
+    """Return the command line in one line of at most 200 characters, without secrets.
+
+    Empty if the process has ended.
+    """
     try:
         return shorten_text(" ".join(" ".join(read_argv(pid)).split()), 200)
     except OSError:
@@ -244,12 +249,15 @@ def format_command(pid: int) -> str:
 
 
 def read_argv(pid: int) -> list[str]:
-    """The command line without secrets, empty for a zombie. OSError if the process has ended."""
+    """Return the command line without secrets, which is empty for a zombie.
+
+    Raises OSError if the process has ended.
+    """
     return parse_cmdline(read_proc_file(f"/proc/{pid}/cmdline"))
 
 
 def parse_cmdline(cmdline: bytes) -> list[str]:
-    """The arguments in the text of /proc/PID/cmdline, without secrets.
+    """Return the arguments in the text of /proc/PID/cmdline, without secrets.
 
     A process that has written a title over its arguments has a single one with blanks. It is split, so that a secret
     in it is found.
@@ -262,7 +270,7 @@ def parse_cmdline(cmdline: bytes) -> list[str]:
 
 
 def read_ticks() -> int:
-    """Clock ticks since boot, as in the start times of processes."""
+    """Return clock ticks since boot, as in the start times of processes."""
     return int(time.clock_gettime(time.CLOCK_BOOTTIME) * TICKS_PER_S)
 
 

@@ -17,7 +17,7 @@ class ProcessTree:
         self._foreign_pids: set[int] = set()
 
     def read_processes(self, session_id: int | None) -> list[ProcessInfo]:
-        """Called in a thread."""
+        """Return the processes of a session and their descendants. This runs in a thread."""
         pids = {int(name) for name in os.listdir("/proc") if name.isdigit()}
         found = list(filter(None, map(process_table.read_process, pids - self._foreign_pids)))
         session = [process for process in found if process.session_id == session_id]

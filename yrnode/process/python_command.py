@@ -18,10 +18,10 @@ def build_yrnode_command(*arguments: str) -> list[str]:
 
 
 def build_script_command(script: Path, *arguments: str) -> list[str]:
-    """A script of yrnode, run by yrnode's own interpreter."""
+    """Return the command line that runs a script of yrnode with yrnode's own interpreter."""
     return build_isolated_command(sys.executable, script, *arguments)
 
 
 def build_isolated_command(python: str, script: Path, *arguments: str) -> list[str]:
-    """A script of yrnode, run by this interpreter."""
+    """Return the command line that runs a script of yrnode with the given interpreter, in isolated mode."""
     return [python, "-I", str(script), *arguments]

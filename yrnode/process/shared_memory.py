@@ -31,12 +31,12 @@ def find_segment(path: str) -> SharedMemorySegment | None:
 
 
 def list_shared_memory() -> tuple[str, ...]:
-    """The paths in /dev/shm, subdirectories not searched."""
+    """Return the paths in /dev/shm, subdirectories not searched."""
     return tuple(_DIRECTORY + name for name in list_directory(_DIRECTORY))
 
 
 def list_mapped_memory(pid: int) -> set[SharedMemorySegment]:
-    """The files right in /dev/shm that a process maps, without deleted ones.
+    """Return the files right in /dev/shm that a process maps, without deleted ones.
 
     PermissionError if this user may not see what the process maps.
     """
@@ -64,5 +64,5 @@ def list_mapped_memory(pid: int) -> set[SharedMemorySegment]:
 
 
 def _find_by_inode(files: set[tuple[int, int]]) -> set[SharedMemorySegment]:
-    """The files with these devices and inodes, under their present names."""
+    """Return the files with these devices and inodes, under their present names."""
     return {s for s in map(find_segment, list_shared_memory()) if s is not None and (s.device, s.inode) in files}

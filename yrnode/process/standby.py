@@ -121,7 +121,7 @@ class Standby:
         return StandbyStatus(state, process.pid, process_table.read_resident_bytes(process.pid))
 
     def describe_change(self, rank: ComponentSpec) -> str:
-        """Why the process cannot become this rank, or an empty string."""
+        """Return why the process cannot become this rank, or an empty string."""
         digests = _compute_digests(rank)
         changed = [key for key in digests if self.record is not None and self.record.digests.get(key) != digests[key]]
         return f"its {' and '.join(changed)} changed" if changed else ""

@@ -29,7 +29,7 @@ class SystemdUnit:
 
 
 def find_own_unit(environ: Mapping[str, str] = os.environ) -> SystemdUnit | None:
-    """The unit of this process. None if systemd did not start this very process.
+    """Return the unit of this process. None if systemd did not start this very process.
 
     A shell inside a service inherits INVOCATION_ID and the control group, but systemd does not restart what runs in
     it. Therefore SYSTEMD_EXEC_PID has to be this process. systemd before version 248 does not set it: there the
@@ -44,7 +44,7 @@ def find_own_unit(environ: Mapping[str, str] = os.environ) -> SystemdUnit | None
 
 
 def parse_unit_name(cgroup: str) -> SystemdUnit | None:
-    """The service in the text of /proc/PID/cgroup, in the unified hierarchy or in systemd's own."""
+    """Return the service in the text of /proc/PID/cgroup, in the unified hierarchy or in systemd's own."""
     for hierarchy in ("0::", ":name=systemd:"):
         for line in cgroup.splitlines():
             path = line.partition(hierarchy)[2]
@@ -56,7 +56,10 @@ def parse_unit_name(cgroup: str) -> SystemdUnit | None:
 
 
 def parse_job_type(listing: str, unit: str) -> str | None:
-    """The type of the unit's job in the output of `systemctl list-jobs`. Each line has job, unit, type and state."""
+    """Return the type of the unit's job in the output of `systemctl list-jobs`.
+
+    Each line has job, unit, type and state.
+    """
     for line in listing.splitlines():
         words = line.split()
         if len(words) >= 4 and words[0].isdecimal() and words[1] == unit:
@@ -65,9 +68,9 @@ def parse_job_type(listing: str, unit: str) -> str | None:
 
 
 def get_unit_job(unit: SystemdUnit, timeout_s: float = TIMEOUT_S) -> str | None:
-    """The type of the unit's job, such as stop, restart or start. None if there is no job, or no answer in time.
+    """Return the type of the unit's job, such as stop, restart or start.
 
-    Blocks for up to `timeout_s`. Never raises.
+    None if there is no job, or no answer in time. Blocks for up to `timeout_s`. Never raises.
     """
     manager = ["--user"] if unit.user_manager else []
     argv = ["systemctl", *manager, "list-jobs", "--no-legend", "--plain", "--full"]

@@ -120,7 +120,10 @@ def _reject_newer_format(number: object) -> None:
 
 
 def _convert_error(error: ValidationError, data: Any) -> InvalidValueError:
-    """A value is newer if it has a later protocol, or is valid except for a name such as a state."""
+    """Turn a validation error into the error for an invalid or a newer value.
+
+    A value is newer if it has a later protocol, or is valid except for a name such as a state.
+    """
     errors = error.errors(include_url=False, include_context=False)
     field = ".".join(str(part)[:40] for part in errors[0]["loc"])
     if all(found["type"] == "enum" and is_member_name(found["input"]) for found in errors):

@@ -47,12 +47,12 @@ class DatasystemKeys:
         """A role in etcd needs the right to read and write these prefixes."""
 
     def worker(self, address: str) -> str:
-        """The registration of a worker, with a lease. `address`: host:port."""
+        """Return the registration of a worker, with a lease. `address`: host:port."""
         return self.workers + check_name(address)
 
 
 def parse_worker_state(registration: bytes) -> str:
-    """The state in `<epoch-ns>;<state>[;…]`, such as `ready`. Raises ValueError for another format."""
+    """Return the state in `<epoch-ns>;<state>[;…]`, such as `ready`. Raises ValueError for another format."""
     found = _REGISTRATION.match(registration)
     if found is None:
         raise ValueError(f"unknown format {registration[:40]!r}")
@@ -81,7 +81,7 @@ def parse_ring(value: bytes) -> dict[str, RingMember]:
 
 
 def parse_topology(value: bytes) -> dict[str, RingMember]:
-    """The members by their address. Raises ValueError for another format."""
+    """Return the members by their address. Raises ValueError for another format."""
     states = {address: dict(_list_fields(member)).get(_STATE, 0) for address, member in _list_members(value)}
     return {address: RingMember(MEMBER_STATES.get(state, UNKNOWN_STATE)) for address, state in states.items()}
 

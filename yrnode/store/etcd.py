@@ -44,7 +44,10 @@ class Store:
         return result
 
     def set_suspended(self, suspended: bool) -> None:
-        """A suspended client sends nothing: every call raises StoreUnavailable."""
+        """Suspend or resume the client.
+
+        While it is suspended, every call raises StoreUnavailable and sends nothing.
+        """
         self._transport.suspended = suspended
 
     def set_endpoints(self, endpoints: Sequence[str]) -> None:

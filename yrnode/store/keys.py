@@ -30,7 +30,7 @@ class ClusterKeys:
         self.fences = self.root + "fences/"
 
     def check_key(self, node: str) -> str:
-        """The key that a node's health checks write and read."""
+        """Return the key that a node's health checks write and read."""
         return f"{self.root}probe/{check_name(node)}"
 
     def node(self, node: str) -> str:

@@ -38,7 +38,7 @@ class PersistentLease:
 
     @property
     def remaining_s(self) -> float:
-        """Seconds for which etcd will certainly keep the lease. It may keep it longer."""
+        """The seconds for which etcd will certainly keep the lease. It may keep it longer."""
         return max(self._expires_at - time.monotonic(), 0.0)
 
     @property

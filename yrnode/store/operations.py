@@ -60,17 +60,17 @@ class Compare:
 
 
 def value_is(key: str, value: bytes) -> Compare:
-    """The key exists and has exactly this value."""
+    """Require that the key exists and has exactly this value."""
     return Compare(key, "VALUE", "EQUAL", value)
 
 
 def mod_is(key: str, mod_revision: int) -> Compare:
-    """The key was last put at this store version. 0: the key does not exist."""
+    """Require that the key was last put at this store version, or with 0 that it does not exist."""
     return Compare(key, "MOD", "EQUAL", mod_revision)
 
 
 def absent(key: str) -> Compare:
-    """The key does not exist."""
+    """Require that the key does not exist."""
     return mod_is(key, 0)
 
 

@@ -28,7 +28,7 @@ class RevisionStore:
         return list(filter(None, map(self._decode, (await self.store.list(self.keys.revisions)).items)))
 
     def _decode(self, kv: KeyValue | None) -> Revision | None:
-        """A text that does not match the hash in its key counts as absent."""
+        """Decode a stored revision. A text that does not match the hash in its key counts as absent."""
         revision = codec.decode_if_valid(Revision, kv)
         return revision if kv and revision and self.keys.revisions + revision.id == kv.key else None
 

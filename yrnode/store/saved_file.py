@@ -51,7 +51,7 @@ class SavedFile(Generic[T]):
         return write
 
     def write(self, value: T) -> None:
-        """Instead of `save`, for a caller in a thread. Raises OSError."""
+        """Write the value at once, instead of `save`, for a caller in a thread. Raises OSError."""
         self._write_data(codec.dump_record(value, self._kind))
 
     def _write_data(self, data: object) -> None:

@@ -91,7 +91,7 @@ def grant(ttl_s: int) -> Request[tuple[int, float]]:
 
 
 def keepalive(lease: int) -> Request[float]:
-    """The result is 0 if the lease has expired."""
+    """Build the request that renews a lease. Its result is the remaining time, or 0 if the lease has expired."""
     return Request("lease/keepalive", {"ID": str(lease)}, lambda response: int(response.get("TTL", 0)))
 
 

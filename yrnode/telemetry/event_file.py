@@ -63,7 +63,10 @@ def get_rotated_path(path: Path) -> Path:
 
 
 def read_events(path: Path, count: int) -> list[Event]:
-    """The last events of the file and its predecessor, oldest first. Changes nothing, and skips damaged lines."""
+    """Return the last events of the file and its predecessor, oldest first.
+
+    Changes nothing, and skips damaged lines.
+    """
     events: deque[Event] = deque(maxlen=count)
     for part in (get_rotated_path(path), path):
         try:

@@ -105,11 +105,14 @@ class EventLog:
             self._file.flush()
 
     def list_events_after(self, seq: int) -> list[Event]:
-        """The events after number `seq` that are still in memory, oldest first."""
+        """Return the events after number `seq` that are still in memory, oldest first."""
         return [*takewhile(lambda event: event.seq > seq, reversed(self._events))][::-1]
 
     def read_earlier_events(self, count: int, is_selected: EventFilter) -> list[Event]:
-        """The last selected events of the file that are no longer in memory. Only for the start of the daemon."""
+        """Return the last selected events of the file that are no longer in memory.
+
+        Only for the start of the daemon.
+        """
         if self._file is None or len(self._events) != self._events.maxlen:
             return []
         return [e for e in read_selected_events(self._file.path, count, is_selected) if e.seq < self._events[0].seq]
@@ -152,7 +155,7 @@ def _describe_skipped(last_sent: int, oldest: Event) -> Event:
 
 
 def build_journal_fields(event: Event) -> dict[str, str]:
-    """Fields to filter the journal by, such as `journalctl YRNODE_TARGET=worker`."""
+    """Return fields to filter the journal by, such as `journalctl YRNODE_TARGET=worker`."""
     fields = {
         "YRNODE_TARGET": event.target,
         "YRNODE_TYPE": event.type.value,

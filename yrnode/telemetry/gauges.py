@@ -346,7 +346,7 @@ class Gauges:
                 self.set("group_waiting_for_peer", is_awaited, group.name, name)
 
     def set_cache(self, cache_history: CacheHistory, snapshot: Snapshot) -> None:
-        """A rank whose counters have not been read has no series."""
+        """Set the gauges of the ranks' caches. A rank whose counters have not been read has no series."""
         for stats in list_cache_stats(cache_history, snapshot, DEFAULT_WINDOW_S):
             rank = (stats.rank, Tier.ENGINE.value)
             self._set_one_of("cache_use", CacheUse, stats.use, *rank)

@@ -87,8 +87,11 @@ class Journal:
 
 
 def encode_journal_record(fields: Mapping[str, str]) -> bytes:
-    """One datagram of `NAME=value` lines. A value with a line break is written as the name, a line break, the length
-    as 64 bits little-endian, and the value."""
+    """Return one datagram of `NAME=value` lines.
+
+    A value with a line break is written as the name, a line break, the length as 64 bits little-endian, and the
+    value.
+    """
     lines = []
     for name, text in fields.items():
         value = text.encode("utf-8", "backslashreplace")
@@ -140,7 +143,7 @@ class _Handler(logging.Handler):
             self._file = _FileOutput(fd) if stat.S_ISREG(os.fstat(fd).st_mode) else None
 
     def flush(self) -> None:
-        """Called by `logging` at the end of the process."""
+        """Wait for the pending writes. `logging` calls this at the end of the process."""
         if self._file is not None:
             self._file.lane.flush()
 

@@ -91,11 +91,14 @@ class Metrics:
         self._reconciles.observe(seconds)
 
     def render(self) -> bytes:
-        """All metrics in the text format."""
+        """Return all metrics in the text format."""
         return b"".join(map(self._format_family, self.collect()))
 
     def _format_family(self, family: Metric) -> bytes:
-        """Formatting is most of a scrape's work, and few metrics change between two scrapes."""
+        """Return the text of a metric, from the cache if its samples are unchanged.
+
+        Formatting is most of a scrape's work, and few metrics change between two scrapes.
+        """
         samples, text = self._formatted.get(family.name, (None, b""))
         if samples != family.samples:
             text = generate_latest(_WithOldNames(family))

@@ -40,7 +40,10 @@ class NeededAction(NamedTuple):
 
 
 def list_needed_actions(overview: Overview, snapshot: Snapshot) -> list[NeededAction]:
-    """A problem is left out if its advice is that of an incident."""
+    """Return the incidents and problems that need an operator.
+
+    A problem is left out if its advice is that of an incident.
+    """
     found = []
     covered = set()
     for summary in overview.incidents:

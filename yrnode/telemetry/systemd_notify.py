@@ -31,7 +31,7 @@ def send_notification(**fields: str) -> bool:
 
 
 def get_watchdog_s() -> float | None:
-    """The interval in seconds within which systemd expects `WATCHDOG=1`, None without a watchdog."""
+    """Return the interval in seconds within which systemd expects `WATCHDOG=1`, None without a watchdog."""
     try:
         if int(os.environ.get("WATCHDOG_PID", os.getpid())) != os.getpid():
             return None

@@ -23,7 +23,7 @@ DAEMON_OFFSET_S = random.random()  # noqa: S311  spreads the daemons of one host
 
 
 def compute_delay(now: float, period_s: float, offset_s: float = DAEMON_OFFSET_S) -> float:
-    """Seconds from `now` (monotonic) until the work is due again: between half a period and one and a half.
+    """Return seconds from `now` (monotonic) until the work is due again: between half a period and one and a half.
 
     It is due at the multiples of the period after `offset_s`. Work that takes less than half a period runs once per
     period, and slower work has a pause of at least half a period.
@@ -33,7 +33,7 @@ def compute_delay(now: float, period_s: float, offset_s: float = DAEMON_OFFSET_S
 
 
 def spread_offsets() -> Iterator[float]:
-    """An offset in [0, 1) for each component, without end."""
+    """Yield an offset in [0, 1) for each component, without end."""
     # Multiples of the golden ratio are spread evenly, however many there are.
     return ((DAEMON_OFFSET_S + 0.618 * (i // COMPONENTS_PER_OFFSET)) % 1.0 for i in itertools.count())
 

@@ -106,12 +106,12 @@ def _find_part(data: Any, location: Sequence[str | int]) -> tuple[Any, Any]:
 
 
 def _name_as_in_errors(key: object) -> object:
-    """pydantic replaces the single surrogates of a key."""
+    """Return a key as pydantic's errors name it, with its single surrogates replaced."""
     return key.encode("utf-8", "surrogatepass").decode("utf-8", "replace") if isinstance(key, str) else key
 
 
 def _remove_largest_part(data: dict[str, Any]) -> None:
-    """A list loses its second half."""
+    """Remove the largest value inside the data. A list loses only its second half."""
     key = max(data, key=lambda name: len(json.dumps({name: data[name]})))
     part = data[key]
     if part and isinstance(part, dict):
@@ -124,5 +124,5 @@ def _remove_largest_part(data: dict[str, Any]) -> None:
 
 @lru_cache(maxsize=64)
 def _report_change(kind: type, part: str, problem: str) -> None:
-    """Each change is logged once, because a record may be written every second."""
+    """Log a change of a record. Each is logged once, because a record may be written every second."""
     log.warning("%s is stored without an invalid detail in %.80s: %s; no action needed", kind.__name__, part, problem)

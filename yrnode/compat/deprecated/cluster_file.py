@@ -8,7 +8,7 @@ from yrnode.config.yaml import Document
 
 
 def translate_file_keys(document: Document) -> Document:
-    """An old key beside its new one stays, so that the file is rejected."""
+    """Rename the old keys of a cluster file. An old key beside its new one stays, so that the file is rejected."""
     for path, new in names.FILE_KEYS.items():
         section, old = path
         table = document.data.get(section)

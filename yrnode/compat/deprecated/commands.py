@@ -69,7 +69,7 @@ def _parse_seconds(text: str) -> float:
 
 
 def _parse_number_or_time(text: str) -> int | float:
-    """A time always has a unit, and is a float."""
+    """Parse an integer, or a time, which always has a unit and gives a float."""
     from yrnode.cli.argument_types import parse_moment
 
     try:

@@ -19,12 +19,12 @@ def add_deprecated_keys(document: str, value: Any) -> Any:
 
 
 def translate_request(name: str) -> str:
-    """Today's name of `POST /control/NAME`."""
+    """Return today's name of `POST /control/NAME`."""
     return next((f"drill-{new}" for old, new in names.DRILLS.items() if name == f"drill-{old}"), name)
 
 
 def translate_body(body: dict[str, Any]) -> dict[str, Any]:
-    """An old key beside its new one stays, so that the request is rejected."""
+    """Rename the old keys of a request. An old key beside its new one stays, so that the request is rejected."""
     keys = {old: new for old, new in names.REQUEST_KEYS.items() if new not in body}
     return {keys.get(key, key): value for key, value in body.items()}
 

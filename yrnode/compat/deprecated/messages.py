@@ -26,7 +26,10 @@ def read_rejecting_nodes(target: TargetJson) -> list[str]:
 
 
 def read_component_faults(name: str, status: StatusJson) -> list[ComponentFaultJson]:
-    """A daemon before 0.6.0 reports the faults of a component only among the problems."""
+    """Return the faults of a component from a daemon's status.
+
+    A daemon before 0.6.0 reports the faults of a component only among the problems.
+    """
     component = status["components"][name]
     if "fault" in component:
         return [component["fault"]] if component["fault"] else []

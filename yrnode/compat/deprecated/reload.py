@@ -56,7 +56,7 @@ class ReloadJson(TypedDict):
 
 
 async def compare_file(library: RevisionLibrary) -> ReloadJson:
-    """The answer to `POST /control/reload`. UsageError if the file is invalid."""
+    """Return the answer to `POST /control/reload`. UsageError if the file is invalid."""
     return await _LANE.run(_compare_file, library)
 
 
@@ -108,7 +108,7 @@ def _compare_file(library: RevisionLibrary) -> ReloadJson:
 
 
 def _describe_manager() -> ManagerJson:
-    """What starts the next daemon, and which process takes SIGUSR1."""
+    """Describe what starts the next daemon, and which process takes SIGUSR1."""
     if unit := find_own_unit():
         return {"by": "systemd", "pid": os.getpid(), "unit": unit.name, "user": unit.user_manager}
     manager, pid = ("init", os.getppid()) if is_child_of_init() else ("", os.getpid())

@@ -14,7 +14,10 @@ def add_component_variables(marks: dict[str, str]) -> dict[str, str]:
 
 
 def translate_daemon_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """The first process of a container is not replaced in an upgrade, and still sets the old variable."""
+    """Return the environment with the new names of the daemon's old variables added.
+
+    The first process of a container is not replaced in an upgrade, and still sets the old variable.
+    """
     return {new: environ[old] for old, new in names.DAEMON_VARIABLES.items() if old in environ} | dict(environ)
 
 

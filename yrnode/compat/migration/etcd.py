@@ -88,12 +88,12 @@ def _is_old_registration(kv: KeyValue) -> bool:
 
 
 def _list_deletions(keys: ClusterKeys) -> list[Op]:
-    """The phases of format 1 have expired with their leases."""
+    """Return the deletions of the old keys. The phases of format 1 need none: they have expired with their leases."""
     return [Delete(keys.root + _ID_KEY), *(Delete(keys.root + old, prefix=True) for old in (_REQUESTS, _FENCES))]
 
 
 def _convert_values(values: Mapping[str, KeyValue], keys: ClusterKeys) -> Iterator[Put]:
-    """The values that are still missing. Group records are last, because they replace the old ones."""
+    """Yield the values that are still missing. Group records are last, because they replace the old ones."""
     for target, request in _convert_all(values, keys.root + _REQUESTS, records.convert_request):
         stored = codec.decode_if_valid(OperatorRequest, values.get(keys.operator_requests + target))
         if stored is None or is_later(request.seq, stored.seq):
@@ -109,7 +109,7 @@ def _convert_values(values: Mapping[str, KeyValue], keys: ClusterKeys) -> Iterat
 def _convert_all(
     values: Mapping[str, KeyValue], prefix: str, convert: Callable[[Any], Any]
 ) -> Iterator[tuple[str, Any]]:
-    """The rest of each key with this prefix, and its converted value."""
+    """Yield the rest of each key with this prefix, and its converted value."""
     for key, kv in values.items():
         if key.startswith(prefix):
             try:

@@ -25,12 +25,12 @@ def read_mark(state_dir: Path) -> int:
 
 
 def write_mark(state_dir: Path) -> None:
-    """OSError if it cannot be written."""
+    """Write the present format into the mark. Raises OSError."""
     json_file.write_json(state_dir / MARK_FILE, {FORMAT_KEY: FORMAT})
 
 
 def reject_later_format(state_dir: Path) -> None:
-    """UsageError if `state_dir` or its event log has a higher format. Changes nothing."""
+    """Raise UsageError if `state_dir` or its event log has a higher format. Nothing is changed."""
     events = state_dir / EVENTS_FILE
     formats = {state_dir: read_mark(state_dir)}
     formats |= {path: _find_highest_format(path) for path in (events, get_rotated_path(events))}

@@ -34,7 +34,9 @@ def convert_reason(reason: str, text: str) -> str:
 
 
 def convert_group_record(old: Any) -> GroupRecord:
-    """The result depends on nothing else, so that all nodes and etcd have equal records again.
+    """Convert a group record of format 1.
+
+    The result depends on nothing else, so that all nodes and etcd have equal records again.
 
     It has no revision. The group gets the cluster's first one.
     """

@@ -50,7 +50,10 @@ Convert = Callable[[Any], Any]
 
 
 def migrate_state_dir(owner: InstanceOwner) -> None:
-    """The caller holds the node's lock. UsageError if the format is a later one, or if a file cannot be written."""
+    """Migrate `state_dir` if it has format 1.
+
+    The caller holds the node's lock. Raises UsageError if the format is a later one, or if a file cannot be written.
+    """
     state_dir = owner.state_dir
     format_mark.reject_later_format(state_dir)
     _reject_later_records(state_dir)
@@ -71,7 +74,7 @@ def migrate_state_dir(owner: InstanceOwner) -> None:
 
 
 def _reject_later_records(state_dir: Path) -> None:
-    """A group record with an unknown state would otherwise be set aside as damaged."""
+    """Raise UsageError for a group record with an unknown state, which would otherwise be set aside as damaged."""
     for name in list_directory(state_dir / "groups"):
         path = state_dir / "groups" / name
         record = parse_object(read_file(path)).get("record") if path.suffix == ".json" else None
@@ -113,12 +116,12 @@ def _convert_files(owner: InstanceOwner) -> None:
 
 
 def _get_new_name(path: Path, state_dir: Path) -> str:
-    """A group may be called `store`."""
+    """Return a file's new name. Only those right in `state_dir` change, because a group may be called `store`."""
     return _RENAMED.get(path.name, path.name) if path.parent == state_dir else path.name
 
 
 def _list_conversions(state_dir: Path) -> dict[Path, Convert]:
-    """The JSON files of format 1, each with the function that converts its content."""
+    """Return the JSON files of format 1, each with the function that converts its content."""
     renamed = {"wishes.json": _convert_requests, "store.json": _convert_etcd_data, "starts.json": _convert_times}
     found: dict[Path, Convert] = {state_dir / n: f for n, f in renamed.items() if (state_dir / n).is_file()}
     if "member" in parse_object(read_file(state_dir / _MEMBERSHIP_FILE)):
@@ -193,7 +196,10 @@ def _convert_group(old: Any) -> Any:
 
 
 def _convert_times(old: Any) -> Any:
-    """The digests are left empty, because the same configuration has other ones now."""
+    """Convert the saved start times.
+
+    The digests are left empty, because the same configuration has other ones now.
+    """
     times = {}
     for part, prefix in (("components", ""), ("groups", "group ")):
         for name, entry in old.get(part, {}).items():

@@ -82,7 +82,10 @@ def _affects_same(one: Interval, other: Interval) -> bool:
 
 
 def _continues(last: Interval, new: Interval) -> bool:
-    """Another incident, or the turn of another group in a rollout, begins another interval."""
+    """Whether the new interval merely continues the last one.
+
+    Another incident, or the turn of another group in a rollout, begins another interval.
+    """
     if (last.level, last.evidence, last.is_planned) != (new.level, new.evidence, new.is_planned):
         return False
     if last.cause is None or new.cause is None or new.level is ServingLevel.UNKNOWN:
@@ -93,7 +96,10 @@ def _continues(last: Interval, new: Interval) -> bool:
 
 
 def _choose_cause(old: IntervalCause | None, new: IntervalCause | None) -> IntervalCause | None:
-    """The first cause explains what follows, but the culprit of an incident is found later."""
+    """Choose the cause of an interval that continues.
+
+    The first cause explains what follows, but the culprit of an incident is found later.
+    """
     if old and new and _is_same_loss(old, new):
         # A spare that takes over was not affected.
         return replace(new, affected=old.affected if old.incident else new.affected)
@@ -101,12 +107,15 @@ def _choose_cause(old: IntervalCause | None, new: IntervalCause | None) -> Inter
 
 
 def _is_same_loss(old: IntervalCause, new: IntervalCause) -> bool:
-    """The first incident of a group becomes a part of that of its machine."""
+    """Whether both causes are the loss of one machine. The first incident of a group becomes a part of that one."""
     return bool(new.incident and new.node) and (old.node, old.component, new.component) == (new.node, "", "")
 
 
 def _withdraw_evidence(journal: Timeline, new: Interval, synced_at: float) -> Timeline:
-    """A node notices late that it is cut off. Until then, it takes the silence of the others for their failure."""
+    """Replace the end of the journal, since the cluster state was last complete, by the new interval.
+
+    A node notices late that it is cut off. Until then, it takes the silence of the others for their failure.
+    """
     since = max(synced_at, journal[0].since, new.until - 2 * MAX_GAP_S)
     if new.level is ServingLevel.NOT_SERVING and journal[-1].level is not new.level:
         new = Interval(since, new.until, ServingLevel.UNKNOWN)

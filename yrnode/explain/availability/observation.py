@@ -50,7 +50,7 @@ def observe_serving(overview: Overview, snapshot: Snapshot) -> Observation:
 
 
 def _name_loss(observation: Observation, snapshot: Snapshot) -> Observation:
-    """What does not answer may have been on a lost machine."""
+    """Attribute an observation to the loss of a machine, if what does not respond was on one."""
     if observation.cause is None or observation.level is ServingLevel.UNKNOWN:
         return observation
     missing = observation.cause.affected
@@ -106,7 +106,10 @@ def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | Non
 
 
 def _list_missing_parts(overview: Overview, snapshot: Snapshot) -> Parts:
-    """The headline names only those with the worst condition, but a stopped replica is missing too."""
+    """Return the parts of the headline, and the groups of each pool that has no working replica.
+
+    The headline names only those with the worst condition, but a stopped replica is missing too.
+    """
     groups = overview.groups
     pools = (pool for pool in snapshot.router_layout.pools if all(groups[n].condition not in WORKING for n in pool))
     missing = {name: groups[name] for pool in pools for name in pool}
@@ -213,21 +216,24 @@ def _is_fault(name: str, part: HeadlinePart, has_incident: bool, snapshot: Snaps
 
 
 def _may_follow(name: str, part: HeadlinePart, snapshot: Snapshot) -> bool:
-    """A router stops before its machine does, if that is shut down."""
+    """Whether an earlier stop or fault may explain the part's condition.
+
+    A router stops before its machine does, if that is shut down.
+    """
     is_unexplained = part.condition is Condition.RESTARTING and part.since is None
     is_lost_router = part.condition is Condition.UNREACHABLE and bool(_list_router_nodes(name, snapshot))
     return not part.loss and (part.condition is Condition.STARTING or is_unexplained or is_lost_router)
 
 
 def _find_beginning(part: HeadlinePart) -> float | None:
-    """A node is absent only when its lease has expired."""
+    """Return when a part's condition has really begun. A node is absent only when its lease has expired."""
     if part.since is not None and part.condition is Condition.UNREACHABLE and not part.loss:
         return part.since - LEASE_TTL_S
     return part.since
 
 
 def _combine_beginnings(level: ServingLevel, times: Mapping[str, float | None], snapshot: Snapshot) -> float | None:
-    """Requests are served until the last replica fails."""
+    """Return when the level of service has begun. Requests are served until the last replica fails."""
     get_pool = snapshot.router_layout.get_pool
     pools = {get_pool(name) if level is ServingLevel.NOT_SERVING else (name,) for name in times}
     found = [_find_latest([times[name] for name in pool if name in times]) for pool in pools]

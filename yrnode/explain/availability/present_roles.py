@@ -41,7 +41,7 @@ def collect_roles(snapshot: Snapshot) -> Roles:
 
 
 def _collect_failures(roles: Roles, overview: Overview, snapshot: Snapshot) -> Failures:
-    """What is only unknown counts as working."""
+    """Return the groups and components that do not work now. What is only unknown counts as working."""
     reports = collect_revision_reports(snapshot)
     components = set()
     for name, nodes in {ETCD_COMPONENT: roles.etcd, ROUTER: roles.router.nodes, **roles.services}.items():

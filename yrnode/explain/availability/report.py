@@ -65,5 +65,5 @@ def compute_availability(window: Timeline, *, counts_planned: bool = True) -> fl
 
 
 def list_requests_in_flight(window: Timeline) -> list[int | None]:
-    """One count for each incident, which may have several intervals."""
+    """Return one count for each incident, which may have several intervals."""
     return list({i.cause.incident: i.cause.in_flight for i in window if i.cause and i.cause.incident}.values())

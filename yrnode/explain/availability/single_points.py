@@ -123,7 +123,7 @@ class SinglePoint:
 
     @property
     def text(self) -> str:
-        """Example: "losing n1 stops automatic restarts: etcd has no other member"."""
+        """The risk in words, such as "losing n1 stops automatic restarts: etcd has no other member"."""
         subject = _shorten(self.nodes) if len(self.nodes) == 1 else f"one of {_shorten(self.nodes)}"
         return f"losing {subject} {EFFECT_TEXTS[self.effect]}: {self.reason}"
 
@@ -133,7 +133,7 @@ def _shorten(names: Sequence[str]) -> str:
 
 
 def find_single_points(roles: Roles, failures: Failures = NO_FAILURES) -> list[SinglePoint]:
-    """A cluster with one node has none that is worth naming."""
+    """Return the single points of failure. A cluster with one node has none that is worth naming."""
     if len(roles.nodes) == 1:
         return []
     found = (*_find_routers(roles, failures), *_find_groups(roles, failures), *_find_healing(roles, failures))
@@ -141,7 +141,10 @@ def find_single_points(roles: Roles, failures: Failures = NO_FAILURES) -> list[S
 
 
 def _find_cache_stalls(roles: Roles, found: Sequence[SinglePoint]) -> Iterator[SinglePoint]:
-    """A dead worker is dropped only through etcd. Nodes whose loss is an outage anyway are not named again."""
+    """Yield the members of etcd whose loss stalls the groups without a circuit breaker.
+
+    A dead worker is dropped only through etcd. Nodes whose loss is an outage anyway are not named again.
+    """
     outages = {node for point in found if point.effect is RiskEffect.OUTAGE for node in point.nodes}
     members = (node for point in found if point.risk in (Risk.ONLY_ETCD, Risk.LAST_QUORUM) for node in point.nodes)
     for node in members:

@@ -42,7 +42,10 @@ def _is_new_group(name: str, snapshot: Snapshot) -> bool:
 
 
 def _is_new_to_a_router(name: str, snapshot: Snapshot) -> bool:
-    """A router keeps its previous revision as the good one for some minutes after its rollout."""
+    """Whether a router's good revision lacks the group.
+
+    A router keeps its previous revision as the good one for some minutes after its rollout.
+    """
     routers = filter(None, (report.components.get(ROUTER) for report in collect_revision_reports(snapshot).values()))
     layouts = filter(None, (snapshot.revisions.get_router_layout(router.rollout.good) for router in routers))
     return any(name not in layout.groups for layout in layouts)

@@ -17,7 +17,10 @@ from yrnode.model.text import shorten_names
 def add_report(
     evidence: FeatureEvidence, previous: BreakerReport, report: BreakerReport, now: float
 ) -> FeatureEvidence:
-    """A closed breaker proves nothing, because its probe copies nothing to or from the device."""
+    """Return the evidence about the cache, updated with a new report of the circuit breaker.
+
+    A closed breaker proves nothing, because its probe copies nothing to or from the device.
+    """
     failed = dict(evidence.failed_operations)
     new_calls = {name: _count_new_calls(name, previous, report) for name in OPERATIONS}
     for name, calls in new_calls.items():
@@ -59,7 +62,10 @@ def _end_errors(evidence: FeatureEvidence) -> FeatureEvidence:
 
 
 def detect_missing_breakers(snapshot: Snapshot) -> dict[str, Cause]:
-    """One problem for each group, because its ranks have started together and with the same settings."""
+    """Return a problem for each group that lacks a working circuit breaker.
+
+    One is enough, because its ranks have started together and with the same settings.
+    """
     lacking = group_pairs(
         (rank.restart_unit, (rank.name, rank.breaker.defect))
         for rank in snapshot.components.values()

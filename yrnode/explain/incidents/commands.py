@@ -56,7 +56,10 @@ def _place_command(command: str, node: str, snapshot: Snapshot) -> tuple[str, st
 
 
 def choose_apply_command(snapshot: Snapshot) -> str:
-    """An older file would undo the later changes, so the correction begins with the current text."""
+    """Return the command with which a correction of the cluster file begins on this node.
+
+    An older file would undo the later changes, so the correction begins with the current text.
+    """
     return _SHOW_FILE if snapshot.revisions.has_outdated_file else "yrnode apply"
 
 

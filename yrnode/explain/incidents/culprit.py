@@ -122,7 +122,7 @@ def _select_first(reports: Sequence[FaultReport], snapshot: Snapshot) -> list[Fa
 
 
 def describe_culprits(incident: Incident) -> str:
-    """Example: "rank/serve/1 on b was killed by SIGKILL"."""
+    """Describe the incident's root cause, such as "rank/serve/1 on b was killed by SIGKILL"."""
     word = " or " if incident.certainty is Certainty.AMBIGUOUS else " and "
     text = f",{word}".join(cause.describe() for cause in incident.culprits)
     match incident.certainty:

@@ -99,7 +99,10 @@ def has_cache_fault(snapshot: Snapshot) -> bool:
 
 
 def qualify_result(rank: ComponentView, check: str, result: CheckResult) -> CheckResult:
-    """The check of the cache sees only its own prompts, and a counter of hits that also rises if their load fails."""
+    """Correct a passed check of the cache with what the rank's log and circuit breaker show.
+
+    The check of the cache sees only its own prompts, and a counter of hits that also rises if their load fails.
+    """
     evidence = rank.features.get(Feature.CACHE)
     if check != "cache" or evidence is None or result.status is not CheckStatus.OK:
         return result
@@ -119,7 +122,7 @@ def describe_feature(name: str) -> str:
 
 
 def detect_failing_features(snapshot: Snapshot) -> dict[str, Cause]:
-    """One problem for each group and feature, because its ranks usually log the same."""
+    """Return one problem for each group and failing feature, because its ranks usually log the same."""
     found: dict[str, Cause] = {}
     for rank in snapshot.components.values():
         if rank.state is not ComponentState.READY or snapshot.now - (rank.ready_at or 0.0) < FIRST_TESTS_S:

@@ -107,7 +107,7 @@ def add_logged_error(rank: ComponentView, text: str, snapshot: Snapshot) -> Faul
 
 
 def create_absence_report(node: str, absence: NodeAbsence, snapshot: Snapshot) -> FaultReport:
-    """The node has failed when it last renewed its lease, or a little later."""
+    """Report an absent node as a fault. It has failed when it last renewed its lease, or a little later."""
     if absence.connection is Connection.REFUSED:
         cause = Cause(Reason.HOST_KILLED, "lost yrnode and its ranks", "connection refused", node=node)
     else:
@@ -160,7 +160,7 @@ def are_reports_obsolete(group: GroupView, new: GroupRecord) -> bool:
 
 
 def list_reports(group: GroupView, snapshot: Snapshot) -> tuple[FaultReport, ...]:
-    """A node that was added to the group later has nothing to report."""
+    """Return this node's faults in the ended generation. A node that was added to the group later has none."""
     ended = group.ended if snapshot.node_name in group.record.nodes else ()
     return tuple(attribute_to_host(report, snapshot) for report in ended)
 

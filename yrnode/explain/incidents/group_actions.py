@@ -44,7 +44,7 @@ def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -
 
 
 def _join_incident(record: GroupRecord, first: str, incident: Incident) -> GroupRecord:
-    """A coupled group keeps an incident of its own."""
+    """Add the incident to the record of a coupled group, unless that has an incident of its own."""
     own = record.incident if record.incident and record.incident.name != incident.name else None
     cause = coupling.create_cause(first, incident.name, record.cause.failed_starts)
     return replace(record, cause=cause, incident=own or incident)

@@ -134,7 +134,10 @@ def decide_close(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
 
 
 def _is_needed_by_coupled_group(group: GroupView, incident: Incident, snapshot: Snapshot) -> bool:
-    """The origin needs the reports of the other groups until it starts. They then need its final culprit."""
+    """Whether a coupled group still needs the incident in this group's record.
+
+    The origin needs the reports of the other groups until it starts. They then need its final culprit.
+    """
     records = culprit.list_records(incident, snapshot)
     if incident.origin == group.name:
         return len(records) > 1

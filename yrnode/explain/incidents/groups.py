@@ -137,7 +137,7 @@ def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> 
 
 
 def _evaluate_start(name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> HeadlinePart:
-    """A group without an incident starts, or restarts on request."""
+    """Return the condition of a group without an incident that starts, or restarts on request."""
     since = snapshot.to_monotonic(record.began_at) if record.began_at else None
     reason = record.cause.reason
     is_incomplete = any(n in snapshot.absent_nodes or value == Phase.STOPPED.value for n, value in phases.items())
@@ -166,7 +166,7 @@ def _is_writer_ending(name: str, record: GroupRecord, snapshot: Snapshot) -> boo
 
 
 def evaluate_cache(name: str, snapshot: Snapshot, incident: IncidentSummary | None) -> HeadlinePart:
-    """Workers also stop and start alone, so the phases of the nodes count."""
+    """Return the condition of the cache. Workers also stop and start alone, so the phases of the nodes count."""
     record = operator_requests.get_group_record(name, snapshot)
     phases = list_phases(name, snapshot, ())
     if record is not None and record.state is GroupState.FAILED:

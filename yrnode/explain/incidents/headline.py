@@ -89,7 +89,7 @@ def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> 
 
 
 def _find_last_loss(name: str, parts: Mapping[str, HeadlinePart], layout: RouterLayout) -> float | None:
-    """Requests were served until the last replica of this group, or the last router, was lost."""
+    """Return when the last replica of this group, or the last router, was lost. Requests were served until then."""
     is_router = name == ROUTER
     names = [other for other in parts if other.partition(" on ")[0] == ROUTER] if is_router else layout.get_pool(name)
     times = [since for other in names if (since := parts[other].since) is not None]
@@ -101,7 +101,10 @@ def _find_earliest(times: Iterable[float | None]) -> float | None:
 
 
 def describe_headline(headline: Headline, now: float | None = None) -> str:
-    """Example: "NOT SERVING for 12 s: serve is restarting". Without `now`, the duration is left out."""
+    """Return the headline's text, such as "NOT SERVING for 12 s: serve is restarting".
+
+    Without `now`, the duration is left out.
+    """
     title = headline.state.name.replace("_", " ")
     duration = "" if headline.since is None or now is None else f" for {format_time_span(now - headline.since)}"
     match headline.state:
@@ -115,7 +118,7 @@ def describe_headline(headline: Headline, now: float | None = None) -> str:
 
 
 def describe_parts(headline: Headline) -> str:
-    """Example: "green is draining (kernel update)"."""
+    """Describe the parts of the headline, such as "green is draining (kernel update)"."""
     parts = ", ".join(_describe_part(name, part.condition) for name, part in headline.parts.items())
     detail = _join_details(headline)
     return f"{parts} ({detail})" if detail else parts

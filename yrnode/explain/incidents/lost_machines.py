@@ -32,7 +32,10 @@ Parts = Mapping[str, HeadlinePart]
 
 
 def find_witness(snapshot: Snapshot) -> str:
-    """A node with ranks is preferred, because it follows the requests in flight."""
+    """Return the node that opens the incident of a lost machine.
+
+    A node with ranks is preferred, because it follows the requests in flight.
+    """
     with_ranks = (node for layout in snapshot.group_layouts.values() if layout.rank_count for node in layout.nodes)
     present = snapshot.cluster.nodes.keys() - snapshot.lost_machines.keys()
     return next((node for node in (*with_ranks, *snapshot.cluster_nodes) if node in present), "")
@@ -151,7 +154,10 @@ def _is_restored(role: Affected, holder: str, groups: Parts, routers: Parts, sna
 
 
 def attribute_to_loss(part: HeadlinePart, role: Affected, snapshot: Snapshot) -> HeadlinePart:
-    """What a lost machine has interrupted is interrupted since its last sign of life, also while it starts again."""
+    """Attribute a part's condition to the lost machine that had its role, if there is one.
+
+    What a lost machine has interrupted is interrupted since its last sign of life, also while it starts again.
+    """
     for node, loss in snapshot.lost_machines.items() if part.condition not in _SETTLED else ():
         is_here = role.node and role.node == find_successor(node, snapshot)
         if (replace(role, node=node) if is_here else role) in loss.affected:

@@ -84,7 +84,7 @@ def list_fullest_uses(snapshot: Snapshot) -> list[ResourceUse]:
 
 
 def describe_use(use: ResourceUse) -> str:
-    """Example: "pid 71 (VLLM::APIServer) uses 900 of 1024 open files"."""
+    """Describe the use of a resource, such as "pid 71 (VLLM::APIServer) uses 900 of 1024 open files"."""
     rule = RULES[use.resource]
     if rule.is_size:
         return f"{use.holder} uses {use.used // MB} of {use.limit // MB} MiB of its {rule.noun}"

@@ -66,7 +66,10 @@ def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
 
 
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
-    """One problem for each kind of component, because all ranks have the same settings."""
+    """Yield a problem for the checks whose new settings are not active yet.
+
+    There is one for each kind of component, because all ranks have the same settings.
+    """
     kinds = set()
     current = snapshot.cluster.current_revision
     applied_at = min(snapshot.now, current.applied_at - snapshot.wall_offset_s) if current else 0.0

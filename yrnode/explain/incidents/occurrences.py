@@ -38,7 +38,7 @@ class Occurrence:
 
 
 def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Sequence[float]]) -> list[Occurrence]:
-    """The oldest one is first. Incidents that follow a drill on this node are left out."""
+    """Return the facts of each incident, oldest first. Incidents that follow a drill on this node are left out."""
     starts = group_pairs(sorted((e.target, e.at) for e in events if e.type is EventType.GROUP_STARTING))
     drills = sorted(event.at for event in events if event.type is EventType.DRILL)
     reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and e.subject]
@@ -80,7 +80,7 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
 
 
 def _find_last(times: Sequence[float], until: float) -> float:
-    """0 if there is none."""
+    """Return the last of the sorted times up to `until`, or 0 if there is none."""
     index = bisect_right(times, until)
     return times[index - 1] if index else 0.0
 
@@ -98,6 +98,6 @@ def _find_place(summary: IncidentSummary) -> tuple[str, str]:
 
 
 def _find_reported_npu(cause: Cause, began_at: float, reports: Sequence[Event]) -> str:
-    """The NPU of the culprit that the driver's tools have reported as faulty just after the failure."""
+    """Return the NPU of the culprit that the driver's tools have reported as faulty just after the failure."""
     own = (e for e in reports if e.target == cause.component and 0 <= e.at - began_at <= history.LOOKBACK_S)
     return next((event.subject for event in own), "")

@@ -18,7 +18,10 @@ from yrnode.policy.routing.relay_state import list_deadly_requests
 
 
 def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
-    """Incidents with the same node or worker as their culprit are one. That of a group gives it its name."""
+    """Return the open incidents of the cluster.
+
+    Incidents with the same node or worker as their culprit are one. That of a group gives it its name.
+    """
     summaries: dict[str, IncidentSummary] = {}
     for incident, affected in (*_find_group_incidents(snapshot), *_find_component_incidents(snapshot)):
         key = _identify_event(incident, summaries)

@@ -143,7 +143,10 @@ def _add_history(advice: Advice, node: str, history: StartHistory | None, failed
 
 
 def _choose_advice(usual: Advice, obstacle: Problem | None, for_repetition: Advice) -> Advice:
-    """What prevents the restart is more urgent than what prevents the next incident."""
+    """Choose between the usual advice and that for a repeated fault.
+
+    What prevents the restart is more urgent than what prevents the next incident.
+    """
     is_general = usual.kind is Reason.REPEATED_FAILURES or not (obstacle or usual.action_needed)
     return for_repetition if is_general and for_repetition.action_needed else usual
 
@@ -173,7 +176,10 @@ def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
 
 
 def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: Snapshot) -> Advice:
-    """A failed component restarts by itself only if no other problem prevents that."""
+    """Return the advice for a problem.
+
+    A failed component restarts by itself only if no other problem prevents that.
+    """
     cause = problem.cause
     if cause.reason in (Reason.SCALED_DOWN, Reason.WRONG_ANSWERS):
         return create_advice(cause, snapshot, cause.component.removeprefix("rank/").partition("/")[0])

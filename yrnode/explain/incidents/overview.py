@@ -69,7 +69,7 @@ def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:
 
 
 def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, HeadlinePart]:
-    """All routers, if none of them may serve."""
+    """Return all routers, if none of them may serve."""
     parts = {}
     for node, part in overview.routers.items():
         is_silent = (

@@ -30,7 +30,7 @@ _ABSENCES = {
 
 
 def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[Problem]:
-    """A problem that may explain others precedes them."""
+    """Return the cluster's problems. One that may explain others precedes them."""
     published = [problem for node in sorted(health) for problem in health[node].problems]
     if not snapshot.etcd_available:
         # The problem of the postponed work then has the same message.
@@ -75,7 +75,7 @@ def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def _list_groups_with_service(node: str, snapshot: Snapshot) -> Iterator[str]:
-    """The groups that wait for a service on the node."""
+    """Yield the groups that wait for a service on the node."""
     for name in snapshot.group_layouts:
         if any(node in nodes for nodes in list_awaited_services(name, snapshot).values()):
             yield name
@@ -115,7 +115,10 @@ def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _find_removed_nodes(snapshot: Snapshot) -> Iterator[Problem]:
-    """A start also waits for nodes that have left the cluster file, until they report or are fenced."""
+    """Yield a problem for each removed node that holds up the start of a group.
+
+    A start also waits for nodes that have left the cluster file, until they report or are fenced.
+    """
     for name, stored in snapshot.cluster.records.items() if snapshot.cluster_synced else ():
         if stored.record.state is not GroupState.STOPPING or name not in snapshot.group_layouts:
             continue
@@ -161,7 +164,7 @@ def _find_ignored_keys(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
-    """Pauses and stops, which may have been forgotten."""
+    """Yield a problem for each pause and stop, because an operator may have forgotten it."""
     for target, request in sorted(snapshot.operator_requests.items()):
         if target in snapshot.cluster.records and target not in snapshot.group_layouts:
             # The group was removed, and its stop was the last step of that.
@@ -184,7 +187,10 @@ def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _exists(target: str, snapshot: Snapshot) -> bool:
-    """A request outlives its target, and also the target's record if etcd has lost that."""
+    """Whether the target of a request still exists.
+
+    A request outlives its target, and also the target's record if etcd has lost that.
+    """
     places = (snapshot.group_layouts, snapshot.groups, snapshot.components, snapshot.names.component_nodes)
     is_node = target in (snapshot.cluster_nodes or snapshot.names.nodes)
     return target == ALL_TARGETS or is_node or any(target in names for names in places)
@@ -197,5 +203,5 @@ def _list_paused(target: str, snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def describe_problem(cause: Cause) -> str:
-    """Example: "rank/serve/1 on b: port 8000 is in use"."""
+    """Describe a problem, such as "rank/serve/1 on b: port 8000 is in use"."""
     return ": ".join(filter(None, (cause.culprit, cause.message.removeprefix("was "))))

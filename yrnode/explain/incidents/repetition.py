@@ -72,7 +72,7 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
 
 
 def list_recent_repetitions(snapshot: Snapshot) -> list[Repetition]:
-    """The newest one is first. Those that a later one continues are left out."""
+    """Return the recent repetitions, newest first. Those that a later one continues are left out."""
     since = snapshot.now + snapshot.wall_offset_s - SHOWN_S
     recent = []
     covered: set[str] = set()
@@ -107,7 +107,7 @@ def _is_significant(count: int, total: int, share: float) -> bool:
 
 
 def _compare_places(compared: Sequence[Occurrence], layouts: Sequence[GroupLayout]) -> Iterator[Pattern]:
-    """The narrowest place that they share."""
+    """Yield the narrowest place that the incidents share, if any."""
     last = compared[-1]
     if last.target.node or not last.node:
         return

@@ -65,5 +65,5 @@ PATTERN_ADVICE = {
 
 
 def describe_pattern(pattern: Pattern) -> str:
-    """Example: "the same rank: rank/serve/1 on b"."""
+    """Describe a pattern, such as "the same rank: rank/serve/1 on b"."""
     return PATTERN_TEXTS[pattern.neighbour or pattern.kind].format(value=pattern.value)

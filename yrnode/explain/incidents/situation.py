@@ -98,19 +98,22 @@ def _get_last_situation(log: DeliveryLog) -> Situation:
 
 
 def read_situation(overview: Overview, snapshot: Snapshot) -> Situation:
-    """The present one, whether or not it is worth a message."""
+    """Return the present situation, whether or not it is worth a message."""
     return Situation(overview.headline.state.value, _name_actions(_list_needed_actions(overview, snapshot)))
 
 
 def _list_needed_actions(overview: Overview, snapshot: Snapshot) -> Iterator[outlook.Advice]:
-    """A failed notification is left out: it would cause further ones."""
+    """Yield the advice that needs an operator. A failed notification is left out: it would cause further ones."""
     found = [outlook.build_outlook(summary, overview.problems, snapshot).advice for summary in overview.incidents]
     found += [outlook.advise_on_problem(problem, overview.problems, snapshot) for problem in overview.problems]
     return (advice for advice in found if advice.action_needed and advice.kind is not Reason.NOTIFY_FAILED)
 
 
 def _name_actions(needed: Iterable[outlook.Advice]) -> tuple[str, ...]:
-    """Example: "disk-full on n1, n2". A machine that shuts down or boots passes through both kinds of absence."""
+    """Name each needed action with its nodes, such as "disk-full on n1, n2".
+
+    Both kinds of absence have one name, because a machine that shuts down or boots passes through both.
+    """
     places = defaultdict(set)
     for advice in needed:
         places[NODE_ABSENT if advice.kind in _ABSENCES else advice.kind.value].add(advice.values["node"])

@@ -41,7 +41,10 @@ def find_history(group: str, failure: Cause, record: GroupRecord, snapshot: Snap
 
 
 def attach_history(problem: Problem, snapshot: Snapshot) -> Problem:
-    """A component without a group has no phase, so its history reaches the other nodes with its problem."""
+    """Add the host's start history to the problem of a component that fails to start.
+
+    A component without a group has no phase, so its history reaches the other nodes with its problem.
+    """
     cause = problem.cause
     component = snapshot.components.get(cause.component)
     last = component.last_failure if component else None

@@ -32,7 +32,7 @@ def list_lasting_failures(snapshot: Snapshot) -> list[ReplicaFailure]:
 
 
 def detect_unreachable_ranks(snapshot: Snapshot) -> dict[str, NodeProblem]:
-    """One problem stands for all of them, because one firewall rule may close every port."""
+    """Return one problem for all unreachable ranks, because one firewall rule may close every port."""
     failures = list_lasting_failures(snapshot)
     if not failures:
         return {}
@@ -43,6 +43,9 @@ def detect_unreachable_ranks(snapshot: Snapshot) -> dict[str, NodeProblem]:
 
 
 def explain_unreachable_groups(groups: Sequence[str], detail: str = "", node: str = "") -> Cause:
-    """The cause names no component, because both the router and the ranks work."""
+    """Return the cause for groups that the router cannot reach.
+
+    It names no component, because both the router and the ranks work.
+    """
     message = f"the router cannot reach the healthy ranks of {shorten_names(groups)}"
     return Cause(Reason.RANK_UNREACHABLE, message, detail, node=node)

@@ -240,7 +240,10 @@ def list_cache_stats(history: CacheHistory, snapshot: Snapshot, window_s: float)
 
 
 def _is_cache_failing(rank: ComponentView, window_began_at: float) -> bool:
-    """vLLM counts a hit before it loads the blocks, so the hit rates do not show this."""
+    """Whether the rank's loads from the external cache fail.
+
+    vLLM counts a hit before it loads the blocks, so the hit rates do not show this.
+    """
     evidence = rank.features.get(Feature.CACHE)
     if evidence is None or rank.state not in PAST_STARTUP:
         return False

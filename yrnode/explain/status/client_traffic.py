@@ -25,7 +25,10 @@ class ClientHistory:
     _latencies: Sequence[LatencyReport] = ()
 
     def add_reports(self, reports: Sequence[RelayReport], now: float) -> None:
-        """The first ones add nothing, because an adopted relay may have counted their requests long ago."""
+        """Add what the relay has counted since its previous reports.
+
+        The first reports add nothing, because an adopted relay may have counted their requests long ago.
+        """
         latencies = [found for report in reports if (found := report.get("latencies"))]
         total = sum(map(_convert_latencies, latencies), Flow(errors=sum(report["errors"] for report in reports)))
         if self._read_at is not None and now > self._read_at:

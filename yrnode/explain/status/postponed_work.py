@@ -87,7 +87,10 @@ def _describe_group(group: GroupView, snapshot: Snapshot) -> str:
 
 
 def _describe_worker(worker: ComponentView, snapshot: Snapshot) -> str:
-    """Other components start after the worker, so only the worker's line is needed."""
+    """Describe the postponed start or restart of a worker, or return an empty string.
+
+    Other components start after the worker, so only the worker's line is needed.
+    """
     should_run = worker.spec.cache_group is not None and component.should_run(worker, snapshot)
     if not should_run or operator_requests.is_component_paused(worker, snapshot):
         return ""

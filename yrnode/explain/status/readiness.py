@@ -23,7 +23,10 @@ def list_unready_components(snapshot: Snapshot) -> list[ComponentView]:
 
 
 def _is_optional(component: ComponentView, snapshot: Snapshot) -> bool:
-    """A service that no group needs must not take a node that answers requests out of a load balancer."""
+    """Whether the node is ready without this component.
+
+    A service that no group needs must not take a node that answers requests out of a load balancer.
+    """
     if component.tier is not Tier.SERVICE or component.spec.group or list_dependent_groups(component.name, snapshot):
         return False
     return any(snapshot.list_higher_components(Tier.SERVICE))

@@ -57,7 +57,7 @@ class Timeline:
         return replace(self, pending_phases=self.pending_phases[len(new) :], reached=reached)
 
     def list_new_phases(self, before: Timeline) -> Iterator[tuple[str, float]]:
-        """Each with its seconds since the first sign."""
+        """Yield the phases that were reached since `before`, each with its seconds since the first sign."""
         for phase, at in self.reached.items():
             if before.reached.get(phase) != at:
                 yield phase, max(0.0, at - self.first_sign_at)

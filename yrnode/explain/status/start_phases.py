@@ -42,7 +42,7 @@ def find_slowest_phase(start: RankStart) -> StartPhase | None:
 
 
 def select_comparable(start: RankStart, earlier: Sequence[RankStart]) -> list[RankStart]:
-    """The last of the earlier starts that had the same command line, became ready, and have known phases."""
+    """Return the last of the earlier starts that had the same command line, became ready, and have known phases."""
     same = (other for other in earlier if other.command_digest == start.command_digest)
     return [other for other in same if other.outcome is StartOutcome.READY and other.phases][-SAVED_START_COUNT:]
 

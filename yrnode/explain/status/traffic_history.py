@@ -25,7 +25,7 @@ class TrafficSample:
     cache_usage: float = 0.0
 
     def count_since(self, begin: float) -> Flow:
-        """The share of the counts after that time, if they were spread evenly."""
+        """Return the share of the counts after that time, if they were spread evenly."""
         if begin <= self.since:
             return self.counts
         return self.counts * ((self.until - begin) / (self.until - self.since))

@@ -70,8 +70,11 @@ def _is_timed(rates: Flow) -> bool:
 
 
 def _has_like_load(own: Flow, other: Flow) -> bool:
-    """Longer prompts and longer answers make each step slower. So do more requests, but a slow replica collects
-    them, so their rate counts instead of their number."""
+    """Whether a replica's load is not much higher than another one's.
+
+    Longer prompts and longer answers make each step slower. So do more requests, but a slow replica collects them, so
+    their rate counts instead of their number.
+    """
 
     def list_loads(rates: Flow) -> tuple[float, ...]:
         begun = max(rates.requests, sum(rates.first_tokens.values()), 1 / WINDOW_S)

@@ -11,7 +11,7 @@ from yrnode.policy.ranks.cache_users import hides_failed_loads, list_cache_users
 
 
 def list_affected_groups(stopping_groups: Collection[str], snapshot: Snapshot) -> list[str]:
-    """The groups that use the workers, and keep running."""
+    """Return the groups that use the workers, and keep running."""
     names = (name for name in list_cache_users(snapshot) if name not in stopping_groups)
     return [name for name in names if not is_stopped(name, snapshot)]
 

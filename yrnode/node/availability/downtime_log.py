@@ -23,7 +23,7 @@ MAX_DOWNTIMES = 6
 
 
 def identify_boot() -> str:
-    """A new container counts as a boot too: no process outlives the first one."""
+    """Return an ID of the present boot. A new container counts as a boot too: no process outlives the first one."""
     first = process_table.read_process(1)
     return f"{process_table.read_boot_id()}/{first.start_ticks if first else 0}"
 
@@ -51,7 +51,10 @@ class DowntimeLog:
         return (*self._ended, *self._lasting)[-MAX_DOWNTIMES:]
 
     def follow_components(self, snapshot: Snapshot, now: float) -> None:
-        """A downtime lasts until a process starts, or the node can observe the whole cluster again."""
+        """Extend or end the lasting downtimes.
+
+        A downtime lasts until a process starts, or the node can observe the whole cluster again.
+        """
         self.idle_tiers = find_idle_tiers(snapshot)
         extended = [replace(downtime, until=now) for downtime in self._lasting]
         self._lasting = [d for d in extended if d.tier in self.idle_tiers and not snapshot.cluster_synced]

@@ -241,7 +241,10 @@ class AvailabilityRecorder:
         return snapshot.now - self._vacant_since >= sharing.compute_turn_s(snapshot)
 
     def _knows_clock(self, snapshot: Snapshot) -> bool:
-        """The clock of a recorder that is absent can no longer be compared."""
+        """Whether this node is aligned with the recorder's clock, or need not wait for that.
+
+        The clock of a recorder that is absent can no longer be compared.
+        """
         return self._is_aligned or self._stored.history.recorder not in snapshot.cluster.nodes
 
     async def _read(self) -> None:
@@ -326,7 +329,10 @@ class AvailabilityRecorder:
 
 
 def _extend_history(saved: History, observed_at: float) -> History:
-    """Each change is saved at once, so the last interval has lasted until the last observation."""
+    """Extend the last interval until the last observation.
+
+    It has lasted so long, because each change is saved at once.
+    """
     if not saved.intervals or not 0 < observed_at - saved.until <= SAVE_PERIOD_S:
         return saved
     *earlier, last = saved.intervals

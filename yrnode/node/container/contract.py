@@ -25,5 +25,5 @@ def is_child_of_init(environ: Mapping[str, str] = os.environ) -> bool:
 
 
 def unblock_signals(*signals: signal.Signals) -> None:
-    """Called when this process can handle them."""
+    """Unblock signals once this process can handle them."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)

@@ -254,7 +254,7 @@ def decide_exit_code(code: int | None, served: bool, stopping: bool, failures: i
 
 
 def compute_restart_delay(failures: int, stopping: bool = False) -> float:
-    """0 without a failure, then doubled with each one up to a limit."""
+    """Return the delay before the daemon restarts: 0 without a failure, then doubled with each one up to a limit."""
     limit_s = MAX_SHUTDOWN_DELAY_S if stopping else MAX_DELAY_S
     return float(min(limit_s, MIN_DELAY_S * 2 ** (min(failures, 20) - 1))) if failures > 0 else 0.0
 
@@ -281,7 +281,10 @@ class _NotifySocket:
         return "@" + name[1:].decode("ascii")
 
     def read_messages(self, pid: int) -> set[str]:
-        """The lines that this process has sent since the last call, such as `{"WATCHDOG=1"}`. Does not wait."""
+        """Return the lines that this process has sent since the last call, such as `{"WATCHDOG=1"}`.
+
+        Does not wait.
+        """
         lines: set[str] = set()
         for _ in range(_MAX_MESSAGES):
             try:

@@ -124,12 +124,12 @@ class ClusterSync:
 
     @property
     def _has_peers(self) -> bool:
-        """A single node has no others that could restore records."""
+        """Whether the cluster has other nodes, which could restore records."""
         return len(self.node_state.cluster_nodes) > 1
 
     @property
     def connection(self) -> object:
-        """Changes whenever etcd may have lost data."""
+        """A value that changes whenever etcd may have lost data."""
         return self._watch.unbroken_since, self.node_state.cluster.etcd_data_id
 
     def read_ignored_keys(self) -> bool:
@@ -356,7 +356,10 @@ class ClusterSync:
         raise WriteConflict("a record, a request or a fence has changed")
 
     async def _compare_workers(self, stopped_nodes: frozenset[str]) -> Compare:
-        """WriteConflict if the worker of another node has a key. The comparison fails if one gets a key later."""
+        """Return a comparison that fails if a worker gets a key.
+
+        Raises WriteConflict if the worker of a node that has not stopped has one already.
+        """
         workers = await self.store.list(self.datasystem_keys.workers)
         may_run = {address for node, address in self.list_worker_addresses().items() if node not in stopped_nodes}
         # A running worker's key has a lease.
@@ -392,7 +395,10 @@ class ClusterSync:
 
 
 def _compare_key(key: str, mod_revision: int, seen: ClusterState) -> Compare:
-    """A key with an invalid value counts as absent, so that value may be overwritten."""
+    """Return the comparison that a key is unchanged.
+
+    A key with an invalid value counts as absent, so that value may be overwritten.
+    """
     invalid = seen.invalid_values.get(key)
     return mod_is(key, invalid.mod_revision if invalid and not mod_revision else mod_revision)
 

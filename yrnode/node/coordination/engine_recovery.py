@@ -69,7 +69,10 @@ class EngineMonitor:
         return next(check for member in members for check in member.spec.checks if check.name == "canary")
 
     def _create_server(self, backend: Backend) -> ModelServer:
-        """A key from a script of `env_from` is known only on this node, and is probably the same on all."""
+        """Return the server of a backend, with the key for its tests.
+
+        A key from a script of `env_from` is known only on this node, and is probably the same on all.
+        """
         server = create_model_server(self._cluster, backend)
         own = create_server(self._canary.get_params(PromptParams))
         return replace(server, key=server.key or own.key, is_decode=own.is_decode)
@@ -154,7 +157,10 @@ class EngineMonitor:
             self._trigger = asyncio.create_task(self._test_rank(healthy[0], is_repeated=self._trigger is not None))
 
     async def _test_rank(self, rank: str, *, is_repeated: bool) -> CheckResult:
-        """A server that rejects the request answers at once, so a repetition waits."""
+        """Send a test request to a rank.
+
+        A repetition waits first, because a server may reject the request at once.
+        """
         await asyncio.sleep(TEST_PERIOD_S if is_repeated else 0)
         if self._canary.off_reason is not None:
             return NotTested(self._canary.off_reason).result
@@ -163,7 +169,10 @@ class EngineMonitor:
         return await client.send_test_request(self._ranks.list_prefill_servers(self._name))
 
     async def _send_instruction(self, group: GroupView, snapshot: Snapshot) -> None:
-        """Each rank gets it once: before vLLM 0.34, the status does not show that it has arrived."""
+        """Send the record's instruction to each rank once.
+
+        Before vLLM 0.34, the status does not show that it has arrived.
+        """
         ranks = [rank for rank in engine_recovery.list_recipients(group, snapshot) if rank not in self._instructed]
         master = next(iter(engine_recovery.get_remaining_ranks(group, snapshot).values()))
         body = build_instruction(group.record.recovery, list(self._clients), self._cluster.nodes[master].address)
@@ -185,7 +194,7 @@ class EngineMonitors:
         self._running: dict[tuple[str, int], tuple[EngineMonitor, asyncio.Task[None]]] = {}
 
     def follow_groups(self, snapshot: Snapshot) -> None:
-        """Called on each reconcile."""
+        """Keep one monitor running for each generation with fault tolerance. Each reconcile calls this."""
         state = self._node_state
         generations = {(group.name, group.record.generation): group for group in snapshot.groups.values()}
         for name, generation in self._running.keys() - generations.keys():

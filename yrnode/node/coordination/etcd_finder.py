@@ -62,7 +62,7 @@ class EtcdFinder:
         self._next_search_at = self._successor_seen_at = 0.0
 
     async def follow_cluster(self) -> None:
-        """Called every `PERIOD_S`."""
+        """Update the endpoints, and search the other nodes while etcd is in doubt. This runs every `PERIOD_S`."""
         state = self._state
         now = time.monotonic()
         self.update_endpoints()

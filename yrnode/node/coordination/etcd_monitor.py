@@ -56,7 +56,7 @@ class EtcdMonitor:
         """Set when etcd returns after an outage that was not harmless."""
 
     def get_available_s(self) -> float:
-        """Seconds since when etcd has been available without interruption."""
+        """Return the seconds for which etcd has been available without interruption."""
         return time.monotonic() - self._available_since if self.node_state.etcd_available else 0.0
 
     async def run(self) -> None:
@@ -171,8 +171,11 @@ class EtcdMonitor:
             self.node_state.etcd_failure = Failure(now, cause)
 
     async def check_alarms(self) -> None:
-        """An alarm of any member makes etcd reject all writes, while reads and leases continue to work. Without an
-        alarm, it may reject single ones."""
+        """Check whether etcd rejects writes, and report a change.
+
+        An alarm of any member makes etcd reject all writes, while reads and leases continue to work. Without an
+        alarm, it may reject single ones.
+        """
         state = self.node_state
         previous = state.shown_rejection
         had_alarm = state.write_rejection is not None

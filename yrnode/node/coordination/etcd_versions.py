@@ -20,7 +20,10 @@ SETTLED_PERIOD_S = 60.0
 
 
 async def watch_versions(state: NodeState, client: EtcdMemberClient, get_cluster: Callable[[], Cluster]) -> None:
-    """A single member has no other one from which it could differ. One that does not answer keeps its version."""
+    """Read the members' versions regularly, and record those that can lose data.
+
+    A single member has no other one from which it could differ. One that does not respond keeps its version.
+    """
     versions: dict[str, str] = {}
     while True:
         urls = get_etcd_client_urls(get_cluster())

@@ -21,7 +21,10 @@ MAX_OTHER_NODES = 3
 
 
 def list_group_ports(cluster: Cluster, node: str) -> Mapping[str, list[int]]:
-    """The ports of a node's servers, by group. For one without a port at the node's address, that of its worker."""
+    """Return the ports of a node's servers, by group.
+
+    For one without a port at the node's address, that of its worker.
+    """
     groups = list_node_groups(cluster, node).items()
     ports = {name: [get_open_port(cluster, s) for s in list_group_servers(name, g, node)] for name, g in groups}
     # Ray runs a part of a rank without a server.

@@ -98,7 +98,7 @@ class NodeRegistrar:
         return self.lease.is_alive and stored is not None and stored.daemon_id == self.registration.daemon_id
 
     def compare_key(self) -> Compare:
-        """The condition of every write: the name has not been free since this daemon took it."""
+        """Return the condition of every write: the name has not been free since this daemon took it."""
         return Compare(self._key, "CREATE", "EQUAL", self._create_revision)
 
     def publish_facts(self, facts: NodeFacts) -> None:

@@ -29,7 +29,7 @@ def list_ready_prefill_servers(node_state: NodeState, cluster: Cluster, group: s
 
 
 def list_handoff_peers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
-    """The ready servers of the other role that the relay would use, also while another router still runs."""
+    """Return the ready servers of the other role that the relay would use, also while another router still runs."""
     snapshot = node_state.create_snapshot(time.monotonic())
     peers = (peer for peer in snapshot.group_layouts[group].peers if peer in cluster.groups)
     usable = (peer for peer in peers if may_pair(group, peer, snapshot) and not has_sleeping_rank(peer, snapshot))
@@ -39,7 +39,7 @@ def list_handoff_peers(node_state: NodeState, cluster: Cluster, group: str) -> l
 
 
 def list_ready_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
-    """The same for the group's own servers. A group that was removed has none."""
+    """Return the group's own ready servers. A group that was removed has none."""
     if group not in cluster.groups:
         return []
     servers = _select_ready(node_state, cluster, list_group_backends(cluster, group))

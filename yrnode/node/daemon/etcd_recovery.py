@@ -105,7 +105,7 @@ class EtcdRecovery:
         return answer
 
     def _create_revision(self, node: str, requester: Requester) -> Revision:
-        """Blocks."""
+        """Create the revision in which this node is etcd's only member. The call blocks."""
         current = self._library.current.revision
         # A former spare has the name of the replaced node in the text.
         successors = find_successors(self._library.renderer.list_replacements(current))
@@ -117,7 +117,7 @@ class EtcdRecovery:
         )
 
     def _find_host_problem(self, revision: Revision) -> str:
-        """Blocks."""
+        """Return why this host cannot run the revision's etcd, or an empty string. The call blocks."""
         renderer = self._library.renderer
         try:
             loaded = replace(self._library.current, revision=revision, cluster=renderer.parse_revision(revision))
@@ -153,7 +153,10 @@ class EtcdRecovery:
         yield f"set etcd.nodes to {node} and two more nodes in your cluster file, and run: yrnode apply --rollout"
 
     async def _start_member(self, revision: Revision, cause: Cause) -> None:
-        """The old data go first: with them, a single member would wait for the dead ones for ever."""
+        """Start a new etcd on this node.
+
+        The old data go first: with them, a single member would wait for the dead ones for ever.
+        """
         state = self._state
         data_dir = get_node_directories(self._library.current.cluster, state.node_name).etcd_data_dir
         was_member = ETCD_COMPONENT in state.components

@@ -100,7 +100,7 @@ class NodeHandle:
         return NodeNpus(reading.devices, min(time.monotonic() - reading.at, DAY_S)) if reading else NodeNpus()
 
     def create_snapshot(self) -> Snapshot:
-        """The observed state. It must be cheap, because every request calls it."""
+        """Return the observed state. It must be cheap, because every request calls it."""
         return self.supervisor.create_snapshot()
 
     def is_alive(self) -> bool:
@@ -112,11 +112,11 @@ class NodeHandle:
         await self.supervisor.recorder.refresh()
 
     def build_timeline(self) -> Timeline:
-        """The availability of the cluster, on this node's wall clock."""
+        """Return the availability of the cluster, on this node's wall clock."""
         return self.supervisor.recorder.build_timeline()
 
     def log_paths(self, name: str) -> list[Path]:
-        """The log files of a component, oldest first. UsageError for an unknown name. Called in a thread."""
+        """Return the log files of a component, oldest first. UsageError for an unknown name. Called in a thread."""
         return list_output_files(verbs.get_component(name, self.supervisor.node_state).spec)
 
     async def request_control(
@@ -177,13 +177,13 @@ class NodeHandle:
         return await draining.request_drain(target, requester, reason, timeout_s, dry_run)
 
     async def request_apply(self, request: ApplyRequest, requester: Requester) -> ComparisonJson | AppliedJson:
-        """See `apply_revision`."""
+        """Apply a cluster file with `apply_revision`, also if the client disconnects."""
         self._require_control()
         # It is completed also if the client disconnects.
         return await asyncio.shield(apply_revision(self.supervisor.revisions, request, requester))
 
     async def request_rollout(self, step: RolloutStep, requester: Requester) -> RolloutPlanJson:
-        """See `rollout.request_rollout`."""
+        """Plan one step of a rollout, and request it: see `rollout.request_rollout`."""
         self._require_control()
         state = self.supervisor.node_state
         accepted = dict[str, str]()
@@ -199,7 +199,7 @@ class NodeHandle:
         return answer
 
     async def request_rollback(self, request: RollbackRequest, requester: Requester) -> RecordedJson:
-        """See `rollout.request_rollback`."""
+        """Request a rollback after a failed traffic check: see `rollout.request_rollback`."""
         self._require_control()
         state = self.supervisor.node_state
         cause, origin = operator_requests.create_causes(state, "rollback", requester, "the traffic check has failed")
@@ -229,7 +229,7 @@ class NodeHandle:
         return await asyncio.shield(self.etcd_recovery.handle_request(request, requester))
 
     async def request_replacement(self, request: ReplaceRequest, requester: Requester) -> ReplacementPlanJson:
-        """See `replace_node`."""
+        """Replace a node by a spare: see `replace_node`."""
         self._require_control()
         state = self.supervisor.node_state
         plan = await replace_node(state, request, requester, self.supervisor.groups.cluster_sync.write_now)

@@ -29,7 +29,7 @@ log = logging.getLogger("yrnode.node")
 
 
 def restore_node(node_state: NodeState, persisted_state: PersistedState, runners: Runners, events: EventLog) -> None:
-    """Called once, before the first reconcile."""
+    """Adopt the running components and load the saved state, once, before the first reconcile."""
     node_state.cluster_version = persisted_state.load_cluster_version()
     node_state.ladder = persisted_state.load_ladder()
     node_state.known_backends = persisted_state.load_backends()
@@ -62,7 +62,7 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
 
 
 def _set_start_deadlines(node_state: NodeState) -> None:
-    """An adopted start gets its whole time again, which depends on the record of its group."""
+    """Give each adopted start its whole time again, which depends on the record of its group."""
     for view in node_state.components.values():
         if view.state is ComponentState.STARTING:
             deadline = time.monotonic() + start_limit.get_limit(view, node_state.groups)
@@ -108,7 +108,7 @@ def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str
 
 
 def _create_view(view: ComponentView, instance: Instance, now: float) -> ComponentView:
-    """The state of a component whose running instance was adopted."""
+    """Return the state of a component whose running instance was adopted."""
     record = instance.record
     is_ready = instance.record.ready_at is not None and not instance.had_exited
     started_at = min(now, process_table.ticks_to_monotonic(record.started_ticks))
@@ -130,7 +130,7 @@ def _create_view(view: ComponentView, instance: Instance, now: float) -> Compone
 
 
 def _restore_group(group: GroupView, persisted_state: PersistedState, node_state: NodeState) -> GroupView:
-    """The group as it was saved. Without a saved record, its generation is that of its running members."""
+    """Return the group as it was saved. Without a saved record, its generation is that of its running members."""
     saved = persisted_state.load_group(group)
     if saved is not None:
         return saved

@@ -134,7 +134,10 @@ class FeatureWatch:
         self._state.record_features(rank.name, rank.instance, dict(self._watched[rank.instance].features))
 
     def _count_hits(self, rank: ComponentView, feature: Feature) -> float:
-        """vLLM has one counter for the tokens that any connector has supplied, to tests and to clients."""
+        """Return the count that proves a feature of the rank to work.
+
+        vLLM has one counter for the tokens that any connector has supplied, to tests and to clients.
+        """
         samples = self._history.ranks.get(rank.name)
         latest = samples.latest if samples else None
         # An earlier sample may be of the previous instance.

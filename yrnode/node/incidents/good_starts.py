@@ -71,7 +71,10 @@ class GoodStarts:
         self._saved = saved or {}
 
     def observe_starts(self, snapshot: Snapshot) -> None:
-        """Called on each reconcile, because a group may serve for only a moment."""
+        """Update the history of each start that has changed.
+
+        Each reconcile calls this, because a group may serve for only a moment.
+        """
         for start in (*_list_group_starts(snapshot), *_list_component_starts(snapshot)):
             name = start.name
             is_busy = name in self._updates and not self._updates[name].done()

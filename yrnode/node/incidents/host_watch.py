@@ -182,7 +182,7 @@ def _identify(finding: Finding) -> object:
 
 
 def _merge_by_name(findings: list[Finding]) -> list[Finding]:
-    """Each name gets all its messages, and the first advice."""
+    """Merge the findings of each name, with all their messages and the first advice."""
     groups = group_pairs((finding.name, finding) for finding in findings).values()
     return [replace(same[0], message="; ".join(dict.fromkeys(f.message for f in same))) for same in groups]
 
@@ -193,7 +193,10 @@ def _list_failing_revisions(state: NodeState) -> set[str]:
 
 
 def _cannot_start(view: ComponentView, state: NodeState) -> bool:
-    """The failed start of any rank counts, because the faulty node need not be the first to fail."""
+    """Whether the component should run, but its last start has failed.
+
+    The failed start of any rank counts, because the faulty node need not be the first to fail.
+    """
     group = state.groups.get(view.spec.group or "")
     own = view.last_failure.cause if view.last_failure and view.failure_count else None
     cause = group.record.cause if group else own

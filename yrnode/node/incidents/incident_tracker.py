@@ -59,7 +59,7 @@ class IncidentTracker:
         }
 
     def update_incidents(self, snapshot: Snapshot) -> list[restart_timing.RestartStep]:
-        """Called on each reconcile. Return the phases of restarts that were reached since the previous one."""
+        """Update the incidents, and return the phases of restarts that were reached since the previous reconcile."""
         state = self._node_state
         state.component_incidents = open_incidents.update_component_incidents(snapshot, self._events.last_seq + 1)
         unrouted = list_unrouted_nodes(snapshot)
@@ -111,7 +111,10 @@ class IncidentTracker:
         return replace(snapshot, lost_machines=losses)
 
     def _begin_after_previous(self, loss: IncidentSummary, snapshot: Snapshot) -> IncidentSummary:
-        """A machine that is still dead is needed again when an operator starts its group."""
+        """Let a repeated loss of a machine begin now, if its previous incident has ended since.
+
+        A machine that is still dead is needed again when an operator starts its group.
+        """
         _, ended_at = self._ended_losses.get(loss.incident.lost_node, ("", -math.inf))
         if ended_at <= snapshot.to_monotonic(loss.incident.began_at):
             return loss

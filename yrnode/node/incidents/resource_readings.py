@@ -63,7 +63,10 @@ def read_resources(
 
 
 def _read_members(instances: Iterable[ComponentView], processes: Sequence[ProcessInfo]) -> Iterator[_Member]:
-    """The main process, its session and their descendants. No signal depends on it, so nothing has to be proven."""
+    """Yield each instance's main process, its session and their descendants.
+
+    No signal depends on this, so nothing has to be proven.
+    """
     related: dict[int, list[int]] = defaultdict(list)
     for process in processes:
         related[process.ppid].append(process.pid)
@@ -80,7 +83,10 @@ def _read_members(instances: Iterable[ComponentView], processes: Sequence[Proces
 
 
 def _read_process_limits(member: _Member, max_maps: int) -> Iterator[ResourceUse]:
-    """A process that has ended, or that this user may not read, has no figures."""
+    """Yield a process's use of open files, memory maps and address space.
+
+    A process that has ended, or that this user may not read, has no figures.
+    """
     directory = f"/proc/{member.process.pid}"
     with contextlib.suppress(OSError):
         names = os.listdir(f"{directory}/fd")
@@ -131,7 +137,10 @@ def _count_threads_by_user(processes: Iterable[ProcessInfo]) -> Counter[int]:
 
 
 def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse]:
-    """The page cache counts as free. The worker's shared memory and huge pages are reserved on purpose."""
+    """Yield the use of memory in the control groups, on the host and in /dev/shm.
+
+    The page cache counts as free. The worker's shared memory and huge pages are reserved on purpose.
+    """
     note = ""
     if largest := max(members, key=lambda member: member.status.get("RssAnon", 0), default=None):
         size = largest.status.get("RssAnon", 0) * _KIB // MB
@@ -152,7 +161,10 @@ def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse
 
 
 def _read_reserved_bytes(worker: _Member) -> int:
-    """The worker's own figure lacks the pages that only its clients have touched."""
+    """Return the shared memory that the worker has in use.
+
+    The worker's own figure lacks the pages that only its clients have touched.
+    """
     return max(worker.status.get("RssShmem", 0) * _KIB, read_touched_bytes(worker.process.pid))
 
 
@@ -163,6 +175,6 @@ def _read_host_files(root: Path) -> Iterator[ResourceUse]:
 
 
 def _read_setting(root: Path, name: str) -> int:
-    """0 if the kernel does not show it."""
+    """Return a numeric sysctl, or 0 if the kernel does not show it."""
     text = read_text(root / "proc/sys" / name).strip()
     return int(text) if text.isdigit() else 0

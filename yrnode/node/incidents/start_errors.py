@@ -18,7 +18,7 @@ from yrnode.telemetry.events import EventLog
 
 
 async def read_start_errors(state: NodeState, events: EventLog, runners: RunnerSet) -> None:
-    """One error for each group, because its ranks usually log the same."""
+    """Report one logged error for each stuck group, because its ranks usually log the same."""
     snapshot = state.create_snapshot(time.monotonic())
     stuck = find_stuck_starts(snapshot)
     awaited = {name: _find_stuck_group(name, snapshot) for name in snapshot.groups} | {name: name for name in stuck}

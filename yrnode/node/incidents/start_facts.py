@@ -42,7 +42,7 @@ def _read_packages(spec: ComponentSpec) -> dict[str, str]:
 
 
 def _list_files(spec: ComponentSpec) -> Iterator[tuple[str, str]]:
-    """The program, and the files of the command line and of the model, each with its size and its time."""
+    """Yield the program, and the files of the command line and of the model, each with its size and its time."""
     program = shutil.which(spec.argv[0], path=spec.env.get("PATH")) or ""
     values = (argument.partition("=")[2] if argument.startswith("-") else argument for argument in spec.argv)
     # These are written at every start.

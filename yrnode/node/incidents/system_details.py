@@ -87,7 +87,7 @@ class SystemDetails:
         self._has_unreported = asyncio.Event()
 
     async def sample(self) -> None:
-        """Called periodically."""
+        """Read the counters of OOM kills and rejected tasks. This runs periodically."""
         self._oom_kills.update()
         self._rejected_tasks.update()
 
@@ -228,7 +228,10 @@ def _prepend_detail(cause: Cause, text: str) -> Cause:
 
 
 def read_kernel_faults(last_s: float) -> list[str]:
-    """The newest line for each kind of fault, with its time. The lines may be about any process of the host."""
+    """Return the newest line for each kind of fault, with its time.
+
+    The lines may be about any process of the host.
+    """
     options = f"--since=-{last_s:.0f}s", f"--lines={MAX_KERNEL_LINES}", "--reverse", "--output=short-iso"
     lines = run_command(["journalctl", "-k", "--quiet", "--no-hostname", *options]).output.splitlines()
     lines = lines or _read_kernel_buffer(last_s)

@@ -160,7 +160,7 @@ class Notifier:
         self._clients = clients
 
     async def _check_setup(self) -> None:
-        """A missing file is reported before a message needs it."""
+        """Check each receiver's settings, so that a missing file is reported before a message needs it."""
         clients = self._clients if self._links is not None else {}
         self._setup_problems = {name: await client.find_setup_problem() for name, client in clients.items()}
 
@@ -311,7 +311,10 @@ class Notifier:
         }
 
     async def close(self) -> None:
-        """An answer that arrives in time is recorded, so that the next sender does not repeat the message."""
+        """Stop sending.
+
+        A response that arrives in time is recorded, so that the next sender does not repeat the message.
+        """
         await background.cancel_tasks(*self._tasks)
         if self._sending:
             await asyncio.wait(self._sending.values(), timeout=CLOSE_TIMEOUT_S)

@@ -51,7 +51,7 @@ class SenderLinks:
         self._tasks = [background.start_task(f"sender {node}", partial(self._follow_sender, node)) for node in others]
 
     async def open_port(self) -> None:
-        """Called regularly, because the port may be in use for some time."""
+        """Listen for the other senders. This is called regularly, because the port may be in use for some time."""
         if self._server is not None or not self.contacts:
             return
         address = self.addresses.by_node[self.addresses.node]

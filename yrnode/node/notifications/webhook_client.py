@@ -51,7 +51,7 @@ class _Destination:
     tls: ssl.SSLContext | None
 
     def redact(self, text: str) -> str:
-        """An answer may repeat any part of the request."""
+        """Redact and shorten the text of a response, which may repeat any part of the request."""
         url = urlsplit(self.url)
         tokens = [part for part in re.split("[/=&]", f"{url.path}/{url.query}") if len(part) >= _MIN_TOKEN_LENGTH]
         passwords = (url.password or "", urlsplit(self.proxy or "").password or "")
@@ -113,7 +113,7 @@ class WebhookClient:
         return self._last_destination
 
     def _read_destination(self) -> _Destination:
-        """Blocks."""
+        """Read the receiver's URL and secret, and choose its proxy. The call blocks."""
         receiver = self.receiver
         url = receiver.url or _read_secret(receiver.url_file)
         if not is_http_url(url):
@@ -171,7 +171,7 @@ def _is_in_networks(host: str, networks: list[str]) -> bool:
 
 
 def _describe_error(error: Exception, destination: _Destination) -> str:
-    """The texts of aiohttp's errors contain the URL, so none is used."""
+    """Describe why a request has failed. The texts of aiohttp's errors contain the URL, so none is used."""
     host = urlsplit(destination.url).hostname
     proxy = f"the proxy {urlsplit(destination.proxy).hostname}" if destination.proxy else ""
     route = f"{host} through {proxy}" if proxy else host

@@ -175,7 +175,7 @@ def _find_older_revision(known: Sequence[Revision], current: Revision, text: str
 
 
 def _describe_replacements(library: RevisionLibrary, new: Revision) -> list[str]:
-    """Blocks."""
+    """Describe which replacements of nodes apply to the new revision, and which ones end. The call blocks."""
     before = find_successors(library.renderer.list_replacements(library.current.revision))
     after = find_successors(library.renderer.list_replacements(new))
     lines = [f"{node} has the roles of {old} in this file, since it has replaced it" for old, node in after.items()]
@@ -297,7 +297,7 @@ async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterS
 
 
 async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> NodeAnswersJson:
-    """Absent nodes are not waited for."""
+    """Wait until the present nodes have accepted or rejected the revision, or the time is up."""
     state = sync.node_state
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     accepted = dict[str, str]()

@@ -67,7 +67,7 @@ class FaultInjector:
     async def inject_fault(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
     ) -> DrillImpactJson:
-        """See `NodeHandle.request_drill`."""
+        """Carry out a drill, or only describe it: see `NodeHandle.request_drill`."""
         self._validate(drill, target)
         processes = await self._find_processes(drill, target) if drill in _SIGNALS else []
         answer = describe_drill_impact(self._node_state, drill, target, not dry_run)
@@ -114,7 +114,10 @@ class FaultInjector:
             raise RequestRejected(f"{target} is about to stop; a drill needs it ready")
 
     async def _find_processes(self, drill: str, target: str) -> list[ProcessInfo]:
-        """The processes of the target that the drill affects. UsageError if there are none, or if it does not fit."""
+        """Return the processes of the target that the drill affects.
+
+        UsageError if there are none, or if it does not fit.
+        """
         instance = self._get_instance(target)
         processes = await asyncio.to_thread(instance.list_processes) if instance is not None else []
         # The component may have been stopped or replaced while its processes were read.
@@ -197,7 +200,7 @@ def describe_drill_impact(node_state: NodeState, drill: str, target: str, accept
 
 
 def _compute_data_loss_impact(node_state: NodeState, etcd: str) -> Impact:
-    """What restarts if etcd loses its data: etcd, all workers, and the ranks that restart with their worker."""
+    """Return what restarts if etcd loses its data: etcd, all workers, and the ranks that restart with them."""
     layouts = node_state.group_layouts
     snapshot = node_state.create_snapshot(0.0)
     if CACHE_GROUP not in node_state.groups:

@@ -35,7 +35,10 @@ async def reject_unsafe_members(old: Cluster, new: Cluster, file: str, snapshot:
 
 
 async def list_version_warnings(old: Cluster, new: Cluster) -> list[str]:
-    """Such a version is no reason to reject more members: `yrnode run` accepts them too."""
+    """Warn about a version of etcd that can lose data, when members are added.
+
+    It is no reason to reject them: `yrnode run` accepts them too.
+    """
     if len(list_etcd_nodes(new)) <= len(list_etcd_nodes(old)):
         return []
     urls = get_etcd_client_urls(old)

@@ -41,7 +41,7 @@ def _assign_seeds(new: LoadedRevision, seeds: Mapping[str, int]) -> LoadedRevisi
 
 
 def _refresh_change_times(loaded: Mapping[str, LoadedRevision], snapshot: Snapshot) -> Snapshot:
-    """The weights may have been replaced since this node's last periodic check."""
+    """Read again when the weights were changed, which may have happened since this node's last periodic check."""
     models = get_models(list_examined_groups(snapshot), loaded)
     times = {**snapshot.revisions.used_weights_changed_at, **_read_local_times(models)}
     return replace(snapshot, revisions=replace(snapshot.revisions, used_weights_changed_at=times))

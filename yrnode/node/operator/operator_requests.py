@@ -58,8 +58,10 @@ _HEALED_STATES = (ComponentState.UNHEALTHY, ComponentState.STOPPED, ComponentSta
 
 
 def create_causes(node_state: NodeState, verb: str, requester: Requester, reason: str) -> tuple[Cause, Cause]:
-    """The cause of the request's effects, "stop requested by root on a: kernel update", and that of its own event,
-    which alone has the requester's full identity."""
+    """Return the cause of a request's effects, and that of its own event.
+
+    The first is like "stop requested by root on a: kernel update". Only the second has the requester's full identity.
+    """
     suffix = f": {reason}" if reason else ""
     short = f"{verb} requested by {requester.user} on {node_state.node_name}{suffix}"
     full = f"by {requester.identity}{suffix}"
@@ -110,7 +112,7 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
 
 
 def _list_stopping_workers(request: ResolvedRequest, impact: impacts.Impact) -> tuple[str, ...]:
-    """The nodes whose cache workers the request interrupts."""
+    """Return the nodes whose cache workers the request interrupts."""
     snapshot = request.snapshot
     cache = snapshot.group_layouts.get(CACHE_GROUP)
     if cache is None or request.verb not in (STOP, RESTART, DRILL):
@@ -151,7 +153,7 @@ def apply_request(
 def _stop_groups(
     node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float, command: OperatorCommand | None
 ) -> None:
-    """A target that is drained keeps running, until `Draining` stops it."""
+    """Record the requests that stop the targets. One that is drained keeps running, until `Draining` stops it."""
     drained = impacts.list_groups_to_drain(request) if drain_s else []
     targets = [node_state.node_name] if request.is_local else request.groups
     if request.is_node:
@@ -180,7 +182,10 @@ def _start_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause,
 
 
 def _restart_group(node_state: NodeState, name: str, cause: Cause, drain_s: float) -> None:
-    """The request is published if other nodes take part: the router's node in a drain, or the group's own nodes."""
+    """Request the restart of a group.
+
+    The request is published if other nodes take part: the router's node in a drain, or the group's own nodes.
+    """
     if name in node_state.groups and node_state.groups[name].members and not drain_s:
         node_state.request_group_restart(name, cause)
     elif record := get_group_record(name, node_state.create_snapshot(0.0)):
@@ -233,7 +238,10 @@ def record_request(
 
 
 def list_stop_requests(node_state: NodeState) -> dict[str, Cause]:
-    """The single components that an operator has stopped. Those that a drill or a shutdown stops are not included."""
+    """Return the single components that an operator has stopped.
+
+    Those that a drill or a shutdown stops are not included.
+    """
     return {
         component.name: component.stop_request
         for component in node_state.components.values()

@@ -40,7 +40,10 @@ class ReplaceRequest:
 
 
 def plan_replacement(request: ReplaceRequest, snapshot: Snapshot) -> ReplacementPlanJson:
-    """UsageError for wrong names, RequestRejected for what is not possible at present."""
+    """Plan the replacement of a node.
+
+    Raises UsageError for wrong names, and RequestRejected for what is not possible at present.
+    """
     old = request.old
     _validate_names(request, snapshot)
     if obstacle := conditions.find_cluster_obstacle(snapshot) or conditions.find_node_obstacle(old, snapshot):
@@ -87,7 +90,10 @@ def _validate_names(request: ReplaceRequest, snapshot: Snapshot) -> None:
 
 
 def _choose_spare(request: ReplaceRequest, snapshot: Snapshot) -> str:
-    """A spare that is stopped, or has another image than the replica, is used only if it is named."""
+    """Return the spare to use, or raise RequestRejected.
+
+    A spare that is stopped, or has another image than the replica, is used only if it is named.
+    """
     find_obstacle = conditions.find_spare_obstacle if request.new else automatic.find_unavailability
     names = [request.new] if request.new else snapshot.revisions.spares.machines
     obstacles = {name: find_obstacle(name, snapshot, ignores_check=request.force) for name in names}

@@ -53,7 +53,7 @@ class RollbackRequest:
 
 
 def request_rollback(state: NodeState, request: RollbackRequest, cause: Cause, now: float) -> None:
-    """The group still serves, so it is drained first."""
+    """Request that a group rolls back. It still serves, so it is drained first."""
     snapshot = state.create_snapshot(now)
     name = request.target
     record = get_group_record(name, snapshot)

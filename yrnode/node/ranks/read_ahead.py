@@ -93,7 +93,7 @@ class ReadAhead:
                 return
 
     async def close(self) -> None:
-        """A helper that still runs ends by itself."""
+        """Stop following the starts. A helper that still runs ends by itself."""
         await background.cancel_tasks(self._task, *(r.task for r in self._readings.values() if r.task))
 
 

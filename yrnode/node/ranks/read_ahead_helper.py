@@ -41,7 +41,7 @@ _LIBC.mmap.restype = ctypes.c_long
 
 
 def list_weight_files(model: Path, load_format: str) -> list[Path]:
-    """The files that vLLM loads, in its order."""
+    """Return the files that vLLM loads, in its order."""
     if load_format not in _PATTERNS:
         return []
     if model.is_file():
@@ -58,7 +58,7 @@ def list_weight_files(model: Path, load_format: str) -> list[Path]:
 
 
 def read_resident_share(fd: int, offset: int, length: int) -> float:
-    """The share of these bytes of the file that is in the page cache."""
+    """Return the share of these bytes of the file that is in the page cache."""
     skew = offset % mmap.PAGESIZE
     size = ctypes.c_size_t(length + skew)
     pages = ctypes.create_string_buffer(-(-(length + skew) // mmap.PAGESIZE))

@@ -81,7 +81,10 @@ class Standbys:
                     self._attempted.pop(rank, None)
 
     def _record_evidence(self, rank: ComponentView, status: StandbyStatus | None) -> None:
-        """An exception before the standby was ready lasts, because it is not started again."""
+        """Record whether the rank's standby works.
+
+        An exception before the standby was ready lasts, because it is not started again.
+        """
         standby = self._standbys[rank.name]
         works = status is not None and status.state is StandbyState.WAITING
         evidence = FeatureEvidence(Feature.STANDBY, works=works)
@@ -101,7 +104,10 @@ class Standbys:
             return standby.read_status()
 
     def _start_once(self, rank: str, snapshot: Snapshot) -> None:
-        """An upgrade of yrnode may change the rank's next environment, and then its standby is replaced."""
+        """Start a standby once for each instance and environment of the rank.
+
+        An upgrade of yrnode may change the rank's next environment, and then its standby is replaced.
+        """
         standby = self._standbys[rank]
         view = snapshot.components[rank]
         spec = view.spec.select_command(find_lowest_version(snapshot.groups[view.restart_unit].nodes, snapshot))

@@ -53,7 +53,7 @@ class StartTracker:
         self._task = background.start_task("start phases", self._follow_starts)
 
     def observe_ranks(self, snapshot: Snapshot) -> None:
-        """Called on each reconcile, so that the beginning and the end of a start are exact."""
+        """Record which starts have begun or ended. Each reconcile calls this, so that their times are exact."""
         for view in snapshot.components.values():
             is_launched = view.state is ComponentState.STARTING and view.pid is not None
             if is_launched and view.spec.kind == "rank" and view.instance not in self._followed:

@@ -39,7 +39,7 @@ class RevisionFiles:
         self._state = SavedFile(state_dir / "revisions.json", SavedRevisions)
 
     def list_ids(self) -> list[str]:
-        """The newest one is first."""
+        """Return the IDs of the saved revisions, newest first."""
         names = (path.stem for path in self._texts.glob("*.json"))
         return sorted(filter(get_number, names), key=get_number, reverse=True)
 

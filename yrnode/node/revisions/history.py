@@ -28,7 +28,10 @@ class HistoryRequest:
 
 
 async def list_revisions(sync: RevisionSync) -> list[Revision]:
-    """The oldest one is first. Of two with the same number, the one that has replaced the other is last."""
+    """Return all known revisions, oldest first.
+
+    Of two with the same number, the one that has replaced the other is last.
+    """
     library = sync.library
     found = await asyncio.to_thread(lambda: list(map(library.files.load_text, library.files.list_ids())))
     stored: list[Revision] = []
@@ -46,7 +49,7 @@ async def list_revisions(sync: RevisionSync) -> list[Revision]:
 
 
 async def find_revision(sync: RevisionSync, number: int) -> Revision:
-    """UsageError if there is none."""
+    """Return the revision with this number, or raise UsageError."""
     known = {revision.number: revision for revision in await list_revisions(sync)}
     if number not in known:
         raise UsageError(f"there is no revision {number}; there are: {', '.join(map(str, known))}")
@@ -54,7 +57,10 @@ async def find_revision(sync: RevisionSync, number: int) -> Revision:
 
 
 async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> list[RevisionJson]:
-    """Each revision has its text, and its changes from the previous one in the list. A replaced one precedes none."""
+    """Describe revisions, each with its changes from the previous one in the list.
+
+    A replaced one precedes none. Those that the request names also have their text.
+    """
     revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or await list_revisions(sync)
     return await asyncio.to_thread(lambda: list(_describe(sync, revisions, with_text=bool(request.numbers))))
 

@@ -23,7 +23,10 @@ from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
 
 
 def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, RenderedRevision]) -> None:
-    """A node's first revision is also that of its targets, unless one already runs from the node's own file."""
+    """Make a revision the current one in the node's state.
+
+    A node's first revision is also that of its targets, unless one already runs from the node's own file.
+    """
     before = state.revisions.current
     state.revisions = replace(state.revisions, current=current, is_provisional=False, rendered=rendered)
     for name, target in rendered[current].targets.items():
@@ -34,7 +37,7 @@ def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, 
 
 
 def _add_rollout_state(state: NodeState, name: str, revision: str) -> None:
-    """A request from before does not apply to it."""
+    """Give a target its first rollout state. An earlier request does not apply to it."""
     if name not in state.revisions.rollouts:
         request = state.cluster.operator_requests.get(name)
         first = RolloutState(revision, attempt=request.rollout.attempt if request and request.rollout else 0)
@@ -42,7 +45,7 @@ def _add_rollout_state(state: NodeState, name: str, revision: str) -> None:
 
 
 def follow_revisions(state: NodeState, now: float) -> None:
-    """Called before each decision."""
+    """Assign the revisions to the targets, and install those that are due. This runs before each decision."""
     # A node has no rollout states before its first revision.
     for name in state.revisions.component_targets if state.revisions.rollouts else ():
         if state.node_name in state.revisions.rendered[state.revisions.current].list_nodes(name):
@@ -64,7 +67,7 @@ def follow_revisions(state: NodeState, now: float) -> None:
 
 
 def _prepare_new_members(state: NodeState) -> None:
-    """A node that becomes a member of etcd starts it with the current revision, unless it replaces a member."""
+    """Let a node that becomes a member of etcd start it with the current revision, unless it replaces a member."""
     revisions = state.revisions
     successors = [step.new for step in revisions.replacements.history[-1:]]
     if state.node_name in (*revisions.spares.machines, *successors):
@@ -175,7 +178,10 @@ def add_group(state: NodeState, name: str, now: float) -> None:
 
 
 def _choose_record(state: NodeState, name: str) -> GroupRecord:
-    """A restored etcd may lack the stop of a removed group, and with it the cache that has got its last blocks."""
+    """Return the record with which a group is added to this node.
+
+    A restored etcd may lack the stop of a removed group, and with it the cache that has got its last blocks.
+    """
     stored = state.cluster.records.get(name)
     if stored is None:
         return create_first_record()

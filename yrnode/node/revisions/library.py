@@ -67,7 +67,7 @@ class RevisionLibrary:
     def render_revisions(
         self, loaded: Mapping[str, LoadedRevision], current: str, renderer: Renderer | None = None
     ) -> RevisionSet:
-        """Blocks."""
+        """Render the loaded revisions, and note those that cannot be rendered. The call blocks."""
         renderer = renderer or self.renderer
         rendered = {}
         unavailable = {}
@@ -133,7 +133,10 @@ class RevisionLibrary:
         state.wake.set()
 
     async def make_current(self, prepared: RevisionSet, file_hashes: tuple[str, ...]) -> None:
-        """The text is saved first. Then all state changes without a wait, so no reconcile sees a part of it."""
+        """Make a prepared revision the current one.
+
+        The text is saved first. Then all state changes without a wait, so no reconcile sees a part of it.
+        """
         await asyncio.to_thread(self._save_texts, prepared, file_hashes)
         set_current_revision(self.node_state, prepared.current, prepared.rendered)
         self.next_current = ""
@@ -177,7 +180,10 @@ class RevisionLibrary:
         return scripts == self.current.cluster.env_scripts and hash_scripts(scripts) != self.scripts_digest
 
     def get_running_cluster(self) -> Cluster:
-        """The same object until the revision of a target changes."""
+        """Return the cluster with each target as in the revision that it runs.
+
+        It is the same object until the revision of a target changes.
+        """
         revisions = self.node_state.revisions
         assigned = {ROUTER: revisions.router_revision, **revisions.assigned}
         router_nodes = self.node_state.router_layout.nodes

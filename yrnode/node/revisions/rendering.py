@@ -78,9 +78,10 @@ class Renderer:
         return parse_cluster_file(revision.text.encode(), name, base, revision.reading, is_stored=is_stored)
 
     def mark_reading(self, new: Revision, known: Iterable[str], name: str, latest: str = READINGS[-1]) -> Revision:
-        """A text keeps the reading that it has in the `known` revisions. Raises UsageError.
+        """Return the revision with the reading of its text.
 
-        `latest`: the last reading that all nodes have. `name`: for messages.
+        A text keeps the reading that it has in the `known` revisions. `latest`: the last reading that all nodes have.
+        `name`: for messages. Raises UsageError.
         """
         stored = find_reading(new.text, known)
         new = replace(new, reading=min(stored or latest, latest, key=parse_version))
@@ -166,7 +167,10 @@ class Renderer:
         return router is not None and router.relay is not None and self.node in router.all_nodes
 
     def _build_joining_specs(self, running: Cluster, own: LoadedRevision, current: Cluster) -> list[ComponentSpec]:
-        """The components that join a target although its `running` revision lacks this node. `own` has the node."""
+        """Return the components that join a target although its `running` revision lacks this node.
+
+        `own` has the node.
+        """
         specs = []
         for program in PROGRAMS.values():
             if copy_settings := program.rollout.copy_settings:

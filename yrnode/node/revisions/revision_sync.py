@@ -60,12 +60,15 @@ class RevisionSync:
 
     @property
     def trusts_etcd(self) -> bool:
-        """A single node has applied all revisions itself, while every user of its host may write to its etcd."""
+        """Whether this node takes the texts of revisions from etcd.
+
+        A single node has applied all revisions itself, while every user of its host may write to its etcd.
+        """
         cluster = self.library.current.cluster
         return cluster.etcd.is_protected or bool(cluster.etcd.external) or not cluster.has_one_node
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
-        """Called on each reconcile."""
+        """Save the state of the revisions, and wake the task that loads them if needed. Each reconcile calls this."""
         self.library.save_state()
         self.validator.follow_cluster(snapshot)
         needed = policy.list_needed_revisions(snapshot)
@@ -197,7 +200,10 @@ class RevisionSync:
         return replace(revision, guards_entry=(stored or self.library.current.revision).guards_entry)
 
     async def _save_revisions_of_file(self) -> None:
-        """The file of a node with an empty disk may be an earlier revision, and then does not count as an edit."""
+        """Save the stored revisions that have the same text as the current one.
+
+        The file of a node with an empty disk may be an earlier revision, and then does not count as an edit.
+        """
         for revision in await self.store.list_revisions():
             if revision.text == self.library.current.revision.text:
                 await asyncio.to_thread(self.library.files.save_text, revision)

@@ -179,7 +179,7 @@ class RevisionValidator:
         }
 
     async def _read_weights_times(self) -> None:
-        """Weights may be copied between `apply` and the rollout."""
+        """Read the new models' change times again: weights may be copied between `apply` and the rollout."""
         checked = self._state.revisions.check
         if models := self._list_new_models(checked.revision, checked.flags):
             times = await self._weights_lane.run(read_change_times, models)
@@ -188,7 +188,10 @@ class RevisionValidator:
                 self._record_check(replace(check, weights_changed_at={**check.weights_changed_at, **times}))
 
     async def _read_used_times(self) -> None:
-        """The present and the previous weights may be overwritten while their blocks are still cached."""
+        """Read when the present and the previous weights were changed.
+
+        They may be overwritten while their blocks are still cached.
+        """
         snapshot = self._state.create_snapshot(0.0)
         times = []
         for revisions in (list_examined_groups(snapshot), list_block_rollbacks(snapshot)):
@@ -222,7 +225,7 @@ class RevisionValidator:
             return ""
 
     async def compare_own_file(self) -> None:
-        """A copy of an older revision is no edit."""
+        """Record whether this node's file is edited or outdated. A copy of an older revision is not an edit."""
         text = await self.read_own_file()
         self.file_hashes = list_hashes(text)
         is_edited = False
@@ -275,7 +278,10 @@ def read_change_times(models: Mapping[str, str]) -> dict[str, float]:
 
 
 def _list_change_times(model: Path) -> Iterator[float]:
-    """A copy can keep the time of modification, but not that of the inode. A link may have got another target."""
+    """Yield the times at which the inodes of a model have changed.
+
+    A copy can keep the time of modification, but not that of the inode. A link may have got another target.
+    """
     if not model.is_absolute():
         return
     paths = [model, *filter(os.path.islink, model.parents)]

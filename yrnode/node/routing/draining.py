@@ -101,7 +101,7 @@ class Draining:
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
     ) -> DrainImpactJson:
-        """See `NodeHandle.request_drain`."""
+        """Begin to drain a node, or only describe the impact: see `NodeHandle.request_drain`."""
         state = self._node_state
         is_remote = target != state.node_name
         if is_remote and not (state.cluster_synced and target in state.cluster.nodes):
@@ -140,7 +140,7 @@ class Draining:
         return ["whether this causes an outage is not known; see yrnode events"]
 
     def _list_drains(self) -> list[Drain]:
-        """The drains that this node has to carry out now."""
+        """Return the drains that this node has to carry out now."""
         if self._node_state.shutting_down or not self._node_state.operator_requests:
             return []
         snapshot = self._node_state.create_snapshot(0.0)
@@ -217,7 +217,7 @@ class Draining:
         )
 
     async def count_requests(self, groups: Iterable[str]) -> int | None:
-        """The unfinished ones on all nodes. None if a rank does not report them."""
+        """Count the unfinished requests of the groups on all nodes. Return None if a rank does not report them."""
         return _sum_counts((await self._count_by_rank(groups)).values())
 
     async def _count_by_rank(self, groups: Iterable[str]) -> dict[str, int | None]:
@@ -226,7 +226,10 @@ class Draining:
         return dict(zip(ranks, await asyncio.gather(*map(self._count_on_rank, ranks.values())), strict=True))
 
     async def _count_on_rank(self, rank: Backend) -> int | None:
-        """The relay chooses decode before the prefill begins, so the requests that are still there count too."""
+        """Count a rank's unfinished requests.
+
+        The relay chooses decode before the prefill begins, so the requests that are still in prefill count too.
+        """
         http = self._access.http
         router = self._node_state.router_layout
         is_decode = router.hands_off and rank.group in router.decode
@@ -264,9 +267,10 @@ class Draining:
 
 
 def _list_joint_groups(request: OperatorRequest, stopping: Mapping[str, OperatorRequest]) -> tuple[str, ...]:
-    """The groups of one command wait for each other, because a request may pass from one to the next.
+    """Return the groups that drain together.
 
-    If the command is not known, as for a request of an earlier version, all stopping groups do.
+    Those of one command wait for each other, because a request may pass from one to the next. If the command is not
+    known, as for a request of an earlier version, all stopping groups do.
     """
     own = request.own_command
     commands = {name: other.own_command for name, other in stopping.items()}

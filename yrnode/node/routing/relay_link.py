@@ -154,7 +154,10 @@ def _load_samples(samples: Iterable[RecordSample], now: float) -> Iterator[Sampl
 
 
 def _select_latest(reports: Sequence[RelayReport], known: Sequence[RelayReport]) -> Sequence[RelayReport]:
-    """A late exchange may end after a later one. Its lower counters would look like a restart."""
+    """Return the newer report of each process of the relay.
+
+    A late exchange may end after a later one. Its lower counters would look like a restart.
+    """
     if len(reports) != len(known):
         return reports
     return [max(pair, key=lambda report: report.get("cpu_s", 0.0)) for pair in zip(reports, known, strict=True)]

@@ -22,7 +22,10 @@ class Remedies:
         self._save: Future[None] | None = None
 
     def follow_test(self, snapshot: Snapshot) -> None:
-        """Called on each reconcile."""
+        """Take the next step of the ladder if one is due, and publish it once it is saved.
+
+        Each reconcile calls this.
+        """
         state = self._node_state
         if change := decide_change(snapshot):
             state.ladder = change.ladder

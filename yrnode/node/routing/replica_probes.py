@@ -53,7 +53,10 @@ class ProbeTarget:
         return self.ports[self.turn % len(self.ports)]
 
     def add_result(self, connection: Connection, *, is_ready: bool = False) -> None:
-        """A port that refuses connections keeps its turn. `is_ready`: according to the node's own report."""
+        """Record the result of one probe.
+
+        A port that refuses connections keeps its turn. `is_ready`: according to the node's own report.
+        """
         if connection is Connection.NO_ANSWER:
             self.unanswered += 1
         elif connection is not Connection.UNKNOWN:

@@ -79,7 +79,7 @@ class ReplicaWatch:
         )
 
     def _list_settings(self, snapshot: Snapshot) -> Iterator[tuple[str, Mapping[str, object]]]:
-        """Each group has the settings of its own revision, and the image that its nodes run."""
+        """Yield each rank's settings: those of its group's own revision, and the image that its nodes run."""
         nodes = snapshot.cluster.nodes
         for group in snapshot.router_layout.groups:
             record = get_group_record(group, snapshot)

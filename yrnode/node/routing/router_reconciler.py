@@ -183,7 +183,10 @@ class RouterReconciler:
         return await self._change_backends(client, router)
 
     def _report_relay_backends(self) -> None:
-        """A relay gets its whole list with each check, so no change has to be requested."""
+        """Report the backends that the relay has received.
+
+        A relay gets its whole list with each check, so no change has to be requested.
+        """
         if (urls := self._node_state.delivered_backends) is not None:
             self._observed = ObservedBackends(urls)
             self._emit_changes()

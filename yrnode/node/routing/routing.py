@@ -67,7 +67,7 @@ class Routing:
         self._groups.follow_save(ROUTER, save, "cannot save its backends: {}; retrying", self._save_backends)
 
     async def stop_traffic(self, name: str, is_killed: bool) -> None:
-        """Called before a component of this node stops."""
+        """Keep new requests away from a component of this node that is about to stop."""
         cause = self._node_state.components[name].stop_cause
         if name != get_entrance(self._node_state.create_snapshot(0.0)):
             await self.deregister_rank(name, is_killed)

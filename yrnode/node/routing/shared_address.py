@@ -79,7 +79,7 @@ class SharedAddress:
         self._reload = _Update(_reload_files)
 
     def follow_router(self, snapshot: Snapshot, keepalived: Instance | None) -> None:
-        """Called on each reconcile."""
+        """Let keepalived follow the state of the router and the list of nodes. Each reconcile calls this."""
         view = snapshot.components.get(KEEPALIVED)
         address = self._find_address()
         self._node_state.holds_router_address = address is not None and is_local_address(address[0])
@@ -120,7 +120,10 @@ def _write_flag(file: Path, is_set: bool) -> None:
 
 
 def _reload_files(spec: ComponentSpec, keepalived: Instance) -> None:
-    """The files name all nodes, and those change without a rollout. A reload keeps the address."""
+    """Write keepalived's files and let it reload them, if they have changed.
+
+    The files name all nodes, and those change without a rollout. A reload keeps the address.
+    """
     old = {path: read_text(path) for path in spec.files}
     if old == spec.files or keepalived.record.main is None:
         return

@@ -145,7 +145,7 @@ class ComponentRunner:
             self._fail_instance("start", e)
 
     def _fail_instance(self, step: str, error: BaseException) -> None:
-        """An instance that cannot be watched counts as exited, so that it is stopped and replaced."""
+        """Count an instance that cannot be watched as exited, so that it is stopped and replaced."""
         self._may_have_strays = True
         background.report_error(f"{self.name} {step}", error, f"stopping {self.name}")
         if self.view.exit_cause is None:
@@ -297,7 +297,10 @@ class ComponentRunner:
             await asyncio.to_thread(remove_instance_leftovers, instance, self.owner, self._count_removed)
 
     def _begin_reading_error(self, instance: Instance) -> asyncio.Task[None] | None:
-        """The log of each rank of a failed group may show the culprit. The stop adds errors, so it is read first."""
+        """Begin to read the error in a rank's log, if its group has failed.
+
+        The log of each rank of a failed group may show the culprit. The stop adds errors, so it is read first.
+        """
         view = self.view
         state = self._node_state
         if not view.spec.group or not (view.last_fault or state.groups[view.spec.group].record.needs_reports):

@@ -132,7 +132,7 @@ class DirectoryMonitor:
         record_node_check(self._node_state, self._events, key, result, None if is_repeated else kind)
 
     def _publish_disks(self, now: float) -> None:
-        """The first directory on each file system gives it its name."""
+        """Record the use of each file system, which is named after its first directory."""
         state = self._node_state
         readings = [self._readings[key] for key in reversed(self._watchers) if key in self._readings]
         uses = {use.key: use for reading in readings for use in reading.uses}

@@ -31,7 +31,7 @@ MAX_OWN_LOG_BYTES = 2 * 1024**3
 
 
 async def limit_logs(node_state: NodeState, runners: Runners, events: EventLog, growth: disk.DiskGrowth) -> None:
-    """The result is a check of the node."""
+    """Rotate the logs, and record the result as a check of the node."""
     components = [(runner.view.spec, runner.instance) for runner in runners.values()]
     record_node_check(node_state, events, "logs", await asyncio.to_thread(_check_logs, components, growth))
 

@@ -40,7 +40,10 @@ def _get_order(delivery: Delivery) -> tuple[float, float, str]:
 
 
 def _advance(previous: float, wall: float) -> float:
-    """An entry must replace the one that it follows, also if that came from a clock that is ahead."""
+    """Return a time after `previous`.
+
+    An entry must replace the one that it follows, also if that came from a clock that is ahead.
+    """
     return min(max(wall, previous + _TIME_STEP_S), END - 1)
 
 
@@ -110,7 +113,10 @@ def is_due(delivery: Delivery, situation: Situation, revision: str, unchanged_s:
 
 
 def _list_failures(delivery: Delivery, situation: Situation, revision: str) -> tuple[str, ...]:
-    """The count begins again with another message, and with a revision, which may have corrected the receiver."""
+    """Return the nodes on which this message has failed.
+
+    The count begins again with another message, and with a revision, which may have corrected the receiver.
+    """
     return delivery.failed_on if (delivery.situation, delivery.revision) == (situation, revision) else ()
 
 

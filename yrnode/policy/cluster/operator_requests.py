@@ -54,7 +54,10 @@ def decide_request_actions(snapshot: Snapshot) -> list[Action]:
 
 
 def _stop_after_fence(snapshot: Snapshot) -> AcceptRequest | None:
-    """The node makes this request itself when it returns. Before that, it would hide an outage as a planned stop."""
+    """Request the stop of this node's ranks, if its fence demands that.
+
+    The node makes this request itself when it returns. Before that, it would hide an outage as a planned stop.
+    """
     node = snapshot.node_name
     fence = snapshot.cluster.fences.get(node)
     previous = snapshot.operator_requests.get(node, OperatorRequest(0))
@@ -134,7 +137,7 @@ def is_component_paused(component: ComponentView, snapshot: Snapshot) -> bool:
 
 
 def get_group_record(group: str, snapshot: Snapshot) -> GroupRecord | None:
-    """A group without members on this node has only the record in etcd."""
+    """Return this node's record of a group, or the one in etcd if the group has no members here."""
     known = snapshot.groups.get(group) or snapshot.cluster.records.get(group)
     return known.record if known else None
 

@@ -20,6 +20,6 @@ def prepare_cause(cause: Cause, component: str, snapshot: Snapshot) -> Cause:
 
 
 def _find_node(cause: Cause, snapshot: Snapshot) -> str:
-    """A node that compares replicas need not run the one at fault."""
+    """Return the node to name in a cause. A node that compares replicas need not run the one at fault."""
     layout = snapshot.group_layouts.get(cause.component)
     return layout.nodes[0] if layout and cause.reason in _FOUND_BY_COMPARISON else snapshot.node_name

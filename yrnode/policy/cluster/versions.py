@@ -34,7 +34,7 @@ def decide_version_action(snapshot: Snapshot) -> AcceptVersion | PublishVersion 
 
 
 def _is_writer(snapshot: Snapshot) -> bool:
-    """One node writes, because all nodes see the last one arrive at the same time."""
+    """Whether this is the one node that writes the version. All nodes see the last one arrive at the same time."""
     return snapshot.node_name == min(snapshot.cluster.nodes, default="")
 
 

@@ -51,7 +51,10 @@ def publish_version(name: str, version: ClusterVersion, cluster: ClusterState) -
 
 
 def remove_fence(cause: Cause, snapshot: Snapshot) -> RemoveFence:
-    """A group may have started meanwhile, relying on the fence of this node."""
+    """Build the write that removes this node's fence.
+
+    It fails if a record has changed, because a group may have started meanwhile, relying on the fence.
+    """
     node = snapshot.node_name
     cluster = snapshot.cluster
     records = (require_record(name, cluster) for name in snapshot.groups if name in cluster.records)
@@ -68,13 +71,16 @@ def require_replacements(cluster: ClusterState) -> KeyUnchanged:
 
 
 def require_used_fences(group: GroupView, cluster: ClusterState) -> list[KeyUnchanged]:
-    """A start does not wait for fenced nodes, so none of them may have returned."""
+    """Require that the fences of the group's nodes are unchanged.
+
+    A start does not wait for fenced nodes, so none of them may have returned.
+    """
     nodes = sorted(cluster.fences.keys() & {*group.nodes, *group.record.nodes})
     return [KeyUnchanged("fence", node, cluster.fences[node].mod_revision) for node in nodes]
 
 
 def require_unused_ring(group: GroupView, cluster: ClusterState) -> RingUnused:
-    """Deleting the datasystem's keys kills every worker that uses them."""
+    """Require that no worker may still use the datasystem's keys, because deleting them would kill it."""
     reports = cluster.phase_reports(group.name)
     stopped = (
         node for node in group.nodes if node in reports and reports[node].generation == group.record.generation

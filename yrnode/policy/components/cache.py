@@ -81,7 +81,10 @@ def may_start_worker(worker: ComponentView, group: GroupView, snapshot: Snapshot
 
 
 def _has_outgoing_writer(snapshot: Snapshot) -> bool:
-    """A rank that is still stopping would reconnect, and could store its blocks in the emptied cache."""
+    """Whether a rank that writes to the cache is still stopping on this node.
+
+    A rank that is still stopping would reconnect, and could store its blocks in the emptied cache.
+    """
     users = {name for name, layout in snapshot.group_layouts.items() if layout.block_format}
     writers = (group for name, group in snapshot.groups.items() if name in users)
     return any(m.state in WITH_PROCESS and g.must_stop(m) for g in writers for m in snapshot.list_members(g))

@@ -49,14 +49,20 @@ def has_other_format(name: str, revision: str, snapshot: Snapshot) -> bool:
 
 
 def has_missed_empty_cache(name: str, state: RolloutState, snapshot: Snapshot) -> bool:
-    """A rollout to another format restarts all users of the cache at once, but etcd may lose some records."""
+    """Whether a group's new format of blocks has missed the emptying of the cache.
+
+    A rollout to another format restarts all users of the cache at once, but etcd may lose some records.
+    """
     good = snapshot.revisions.get_layout(state.good, name)
     is_new_format = good and not state.has_served and collides(name, state.revision, good.block_kind, snapshot)
     return bool(is_new_format) and has_other_format(name, state.revision, snapshot)
 
 
 def collides(name: str, revision: str, kind: BlockKind, snapshot: Snapshot, weights_changed_at: float = 0.0) -> bool:
-    """The kinds of the revision's other groups do not count, because an empty cache would get them too."""
+    """Whether cached blocks of this kind would be wrong for the group in this revision.
+
+    The kinds of the revision's other groups do not count, because an empty cache would get them too.
+    """
     layout = snapshot.revisions.get_layout(revision, name)
     if layout is None or not layout.block_format or not layout.block_kind.may_share_keys(kind):
         return False

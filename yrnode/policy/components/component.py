@@ -67,7 +67,10 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> ComponentActi
 
 
 def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> bool:
-    """A running member of a group is stopped by the group's record instead."""
+    """Whether the component must stop to get another revision.
+
+    A running member of a group is stopped by the group's record instead.
+    """
     target = component.spec.rollout_target
     group = _get_group(component, snapshot)
     # After etcd has lost data, other nodes may have started a generation with the same number.

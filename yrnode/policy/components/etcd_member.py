@@ -167,7 +167,10 @@ def _join_cluster(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> EtcdMembe
 
 
 def _add_member(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> EtcdMemberStep:
-    """etcd accepts one learner at a time, and only while all voting members run."""
+    """Return the next step towards adding this node to etcd's members.
+
+    etcd accepts one learner at a time, and only while all voting members run.
+    """
     members = describe_members(cluster)
     nodes = {member: member.find_node(view.peer_urls) for member in cluster.members}
     for member, node in nodes.items():

@@ -25,7 +25,7 @@ def end_outage(outage: MountOutage, now: float) -> MountOutage:
 
 
 def list_outages(component: ComponentView, snapshot: Snapshot) -> list[MountOutage]:
-    """The component's directories that do not answer now."""
+    """Return the component's directories that do not answer now."""
     return [o for o in snapshot.mount_outages.values() if o.ended_at is None and component.name in o.components]
 
 

@@ -53,7 +53,10 @@ def is_held_up_by_other_node(group: GroupView, cluster: ClusterState, cluster_sy
 
 
 def is_published(group: GroupView, report: PhaseReport, snapshot: Snapshot) -> bool:
-    """The port and the faults are added after the decision, so `report` has none."""
+    """Whether etcd has this report.
+
+    The port and the faults are ignored, because they are added after the decision.
+    """
     published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)
     return published is not None and replace(published, rpc_port=None, ended=()) == report
 

@@ -14,13 +14,13 @@ FINISH_REQUESTS_S = 60.0
 
 
 def list_present_routers(snapshot: Snapshot) -> dict[str, NodeRegistration]:
-    """What the routers' nodes have last published, in the order of the cluster file."""
+    """Return what the routers' nodes have last published, in the order of the cluster file."""
     nodes = snapshot.cluster.nodes
     return {node: nodes[node] for node in snapshot.router_layout.nodes if node in nodes}
 
 
 def list_serving_routers(snapshot: Snapshot) -> list[str]:
-    """The nodes whose router has enough groups, and has not failed its test."""
+    """Return the nodes whose router has enough groups, and has not failed its test."""
     routed = {node: found.health.routed_groups for node, found in list_present_routers(snapshot).items()}
     return [node for node, groups in routed.items() if groups and _are_enough(groups, snapshot.router_layout)]
 
@@ -69,7 +69,7 @@ def has_successor(snapshot: Snapshot) -> bool:
 
 
 def get_entrance(snapshot: Snapshot) -> str:
-    """The component that has the connections of clients."""
+    """Return the component that has the connections of clients."""
     return RELAY if RELAY in snapshot.components else ROUTER
 
 
@@ -91,7 +91,10 @@ def may_restart_unnoticed(snapshot: Snapshot) -> bool:
 
 
 def find_stop_with_node(component: ComponentView, snapshot: Snapshot) -> Cause | None:
-    """The router of a node that is drained or stopped runs only while no other one can take its requests."""
+    """Return why the router or the relay must stop together with its node, or None.
+
+    The router of a node that is drained or stopped runs only while no other one can take its requests.
+    """
     if component.name == RELAY and (stop := snapshot.components[ROUTER].stop_request):
         # Its clients would wait in vain.
         return stop
@@ -103,7 +106,10 @@ def find_stop_with_node(component: ComponentView, snapshot: Snapshot) -> Cause |
 
 
 def choose_stop_grace_s(component: ComponentView, snapshot: Snapshot) -> float:
-    """A router finishes its requests after SIGTERM, and accepts no new ones. So it gets time only if others do."""
+    """Return how long a component may take to stop.
+
+    A router finishes its requests after SIGTERM, and accepts no new ones. So it gets time only if others do.
+    """
     usual_s = component.spec.stop_grace_s
     is_planned = component.stop_cause is not None and not component.stop_cause.is_problem
     if (

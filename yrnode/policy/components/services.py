@@ -53,7 +53,7 @@ def _is_needed(service: str, node: str, group: str, snapshot: Snapshot) -> bool:
 
 
 def _has_never_been_ready(service: str, node: str, snapshot: Snapshot) -> bool:
-    """The first revision with which a service becomes ready is good at once."""
+    """Whether the service has never been ready on the node. Its first ready revision is good at once."""
     if node == snapshot.node_name:
         rollout = snapshot.revisions.rollouts.get(service)
         return rollout is None or not rollout.good
@@ -94,7 +94,7 @@ def list_unready_parts(component: ComponentView, snapshot: Snapshot) -> list[str
 
 
 def describe_unready_services(group: str | None, snapshot: Snapshot, *, takes_current: bool = False) -> Iterator[str]:
-    """Example: `service/redis on a, b (starting)`."""
+    """Describe the services that the group waits for, such as `service/redis on a, b (starting)`."""
     for service, nodes in list_awaited_services(group, snapshot, takes_current=takes_current).items():
         by_state = group_pairs((_describe_state(service, node, snapshot), node) for node in nodes)
         by_state.pop(ComponentState.READY.value, None)

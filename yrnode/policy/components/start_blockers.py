@@ -52,7 +52,10 @@ def describe_first_revision(snapshot: Snapshot) -> str:
 
 
 def _find_used_resource(group: GroupView, snapshot: Snapshot) -> str:
-    """Groups of different revisions may have the same port or device. The one that had it first keeps it."""
+    """Describe a port or device that the group needs and another group has, or return an empty string.
+
+    Groups of different revisions may have the same port or device. The one that had it first keeps it.
+    """
     needed = _list_resources(group, snapshot)
     for other in snapshot.groups.values():
         if other is group or not (shared := needed & _list_resources(other, snapshot)):

@@ -59,7 +59,10 @@ def explain_timeout(component: ComponentView, snapshot: Snapshot) -> Cause:
 
 
 def _is_group_working(member: ComponentView, snapshot: Snapshot) -> bool:
-    """A rank rests while it waits for a slower one, which may run on another node."""
+    """Whether any member of the group computes.
+
+    A rank rests while it waits for a slower one, which may run on another node.
+    """
     group = snapshot.groups.get(member.spec.group or "")
     if group is None:
         return False

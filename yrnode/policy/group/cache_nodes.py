@@ -10,7 +10,7 @@ from yrnode.model.snapshot import GroupView, Snapshot
 
 
 def add_nodes_with_ranks(layouts: dict[str, GroupLayout]) -> dict[str, GroupLayout]:
-    """The cache has the nodes of the current revision. A removed node keeps its worker while a group uses it."""
+    """Add to the cache's layout the removed nodes that a group still uses, so that they keep their workers."""
     name = find_cache(layouts)
     if not name:
         return layouts

@@ -33,7 +33,10 @@ def create_following_record(old: GroupRecord, first: str, origin: GroupRecord) -
 
 
 def create_cause(first: str, why: str, failed_starts: int) -> Cause:
-    """Coupled groups share the count of failed starts, or each would end the other's try with empty directories."""
+    """Return the cause for a group that restarts with the group `first`.
+
+    Coupled groups share the count of failed starts, or each would end the other's try with empty directories.
+    """
     return Cause(Reason.COUPLED, f"restarts with {first} ({why})", failed_starts=failed_starts)
 
 

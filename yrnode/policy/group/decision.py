@@ -154,7 +154,7 @@ def _update_cache_nodes(group: GroupView, snapshot: Snapshot) -> WriteRecords | 
 
 
 def _is_writer(group: GroupView, snapshot: Snapshot) -> bool:
-    """One node writes a change that all nodes see at the same time."""
+    """Whether this is the one node of the group that writes a change which all nodes see at the same time."""
     return snapshot.node_name == next((node for node in group.remaining_nodes if node in snapshot.cluster.nodes), "")
 
 

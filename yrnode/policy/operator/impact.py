@@ -37,13 +37,16 @@ class Impact:
     coupled_groups: tuple[str, ...] = ()
 
     def list_groups(self, snapshot: Snapshot) -> list[str]:
-        """The groups that a request is for, and those whose ranks restart with their worker."""
+        """Return the groups that a request is for, and those whose ranks restart with their worker."""
         own = (snapshot.components[name].spec.group for name in self.components)
         return [name for name in dict.fromkeys([*self.groups, *own]) if name]
 
 
 def validate_request(request: ResolvedRequest, name: str = "") -> Impact:
-    """RequestRejected for what is not possible at present. `name`: of the request in messages, if not its verb."""
+    """Return the request's impact, or raise RequestRejected if it is not possible at present.
+
+    `name`: of the request in messages, if not its verb.
+    """
     snapshot = request.snapshot
     command = f"{name or request.verb.name} {request.target}"
     impact = compute_impact(request)
@@ -62,7 +65,10 @@ def validate_request(request: ResolvedRequest, name: str = "") -> Impact:
 
 
 def reject_lasting_outage(request: str, impact: Impact, snapshot: Snapshot, started: tuple[str, ...] = ()) -> None:
-    """RequestRejected if a serving group would stop and then wait for a node. `started`: nodes, by this request."""
+    """Raise RequestRejected if a serving group would stop and then wait for a node.
+
+    `started`: the nodes that this request starts.
+    """
     for name in (*impact.list_groups(snapshot), *impact.coupled_groups):
         if blocker := lost_ranks.find_restart_blocker(name, snapshot, started):
             raise RequestRejected(f"{request}: {blocker}")
@@ -107,7 +113,7 @@ def _list_affected_components(request: ResolvedRequest) -> list[ComponentView]:
 
 
 def _list_dependent_ranks(starting: list[ComponentView], snapshot: Snapshot) -> list[ComponentView]:
-    """The other ranks that restart with their worker."""
+    """Return the other ranks that restart with their worker."""
     if not any(c.spec.restarts_groups for c in starting):
         return []
     running = (c for c in snapshot.components.values() if c.state in WITH_PROCESS and should_run(c, snapshot))
@@ -139,7 +145,7 @@ def validate_drained_stop(request: ResolvedRequest) -> None:
 
 
 def list_groups_to_drain(request: ResolvedRequest) -> list[str]:
-    """The groups that a stop or a restart interrupts while they serve."""
+    """Return the groups that a stop or a restart interrupts while they serve."""
     snapshot = request.snapshot
     impact = compute_impact(request)
     if not verbs.list_serving_groups(snapshot).keys() >= set(impact.groups):
@@ -169,7 +175,7 @@ def begins_generation(name: str, request: ResolvedRequest) -> bool:
 
 
 def list_coupled_groups(name: str, snapshot: Snapshot) -> tuple[str, ...]:
-    """The groups that would restart with this one now."""
+    """Return the groups that would restart with this one now."""
     group = snapshot.groups.get(name) or snapshot.group_layouts[name]
     return tuple(coupling.find_coupled_records(group.coupled_groups, snapshot))
 
@@ -184,7 +190,7 @@ def list_start_rollouts(request: ResolvedRequest) -> dict[str, RolloutRequest]:
 
 
 def find_scope(request: ResolvedRequest, impact: Impact) -> tuple[list[str], list[str]]:
-    """The groups that start or stop as a whole, or whose automatic restarts are controlled, and the nodes."""
+    """Return the groups that start or stop as a whole, or whose automatic restarts are controlled, and the nodes."""
     snapshot = request.snapshot
     target = request.target
     layouts = snapshot.group_layouts

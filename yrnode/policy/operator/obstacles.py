@@ -23,7 +23,7 @@ from yrnode.policy.ranks.lost_ranks import get_recovery
 
 
 def list_obstacles(request: ResolvedRequest) -> list[str]:
-    """One line for each, with the command that removes it. Called before the request is applied."""
+    """Describe each obstacle in a line, with the command that removes it. Call this before the request is applied."""
     snapshot = request.snapshot
     stopped = list[str]()
     if request.verb is RESUME:
@@ -49,12 +49,12 @@ def list_obstacles(request: ResolvedRequest) -> list[str]:
 
 
 def list_pauses(groups: Sequence[str], snapshot: Snapshot) -> list[str]:
-    """The paused targets that include one of the groups."""
+    """Return the paused targets that include one of the groups."""
     return [name for name in list_paused_targets(snapshot) if groups and name in (ALL_TARGETS, *groups)]
 
 
 def _list_stopped_dependencies(request: ResolvedRequest) -> list[str]:
-    """The stopped nodes, groups and local components that the start waits for, and does not start itself."""
+    """Return the stopped nodes, groups and local components that the start waits for, and does not start itself."""
     snapshot = request.snapshot
     groups = request.groups
     serving = list_serving_groups(snapshot)

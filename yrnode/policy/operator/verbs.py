@@ -67,7 +67,7 @@ class ResolvedRequest:
         return _is_local_target(self.target, self.snapshot)
 
     def list_started_nodes(self) -> tuple[str, ...]:
-        """The nodes whose stop or drain a start or restart ends."""
+        """Return the nodes whose stop or drain a start or restart ends."""
         snapshot = self.snapshot
         if self.target == ALL_TARGETS:
             return snapshot.cluster_nodes
@@ -111,12 +111,12 @@ def _find_parts(verb: Verb, target: str, snapshot: Snapshot) -> tuple[list[str],
 
 
 def _select_affected(groups: list[str], node: str, snapshot: Snapshot) -> list[str]:
-    """The start or stop of a node does not affect the groups that serve without it."""
+    """Return the groups that the start or stop of a node affects: not those that serve without it."""
     return [name for name in groups if not serves_without(name, node, snapshot)]
 
 
 def list_serving_groups(snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
-    """The groups of ranks in the whole cluster, with their nodes."""
+    """Return the groups of ranks in the whole cluster, with their nodes."""
     own = {group.name: group.nodes for group in snapshot.groups.values() if group.kind is GroupKind.SERVING}
     return own | {name: layout.nodes for name, layout in snapshot.group_layouts.items() if layout.rank_count}
 
@@ -136,7 +136,7 @@ def _is_local_target(target: str, snapshot: Snapshot) -> bool:
 
 
 def get_component(name: str, snapshot: NodeView) -> ComponentView:
-    """UsageError if this node does not have the component. It names the nodes that do."""
+    """Return a component of this node, or raise a UsageError that names the nodes which have it."""
     if name in snapshot.components:
         return snapshot.components[name]
     _reject_remote_component(name, snapshot)
@@ -144,7 +144,7 @@ def get_component(name: str, snapshot: NodeView) -> ComponentView:
 
 
 def _replace_rank_by_group(target: str, snapshot: Snapshot) -> str:
-    """A rank starts, stops and pauses with its group."""
+    """Return the group if the target is a rank, because a rank starts, stops and pauses with its group."""
     component = snapshot.components.get(target)
     return (component.spec.group if component else None) or target
 

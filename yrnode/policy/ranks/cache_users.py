@@ -52,7 +52,7 @@ def hides_failed_loads(group: str, snapshot: Snapshot) -> bool:
 
 
 def list_workers_lost_with_etcd(snapshot: Snapshot) -> list[str]:
-    """The nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
+    """Return the nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
     cache = snapshot.group_layouts.get(CACHE_GROUP)
     if cache is None or snapshot.etcd_available:
         return []

@@ -155,7 +155,10 @@ def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
 
 
 def _hangs_after_exception(rank: ComponentView, snapshot: Snapshot) -> bool:
-    """A step has failed and no work has followed, so the stall is neither a long prompt nor a compilation."""
+    """Whether the rank hangs after an exception.
+
+    A step has failed and no work has followed, so the stall is neither a long prompt nor a compilation.
+    """
     if "raised" not in rank.get_result("engine").measurements:
         return False
     group = snapshot.groups.get(rank.restart_unit)
@@ -207,7 +210,10 @@ def _find_errors(rank: ComponentView, _: Snapshot) -> Symptom | None:
 
 
 def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
-    """An API server that computes without answering is silent, and gets the stall limit."""
+    """Return a symptom if the rank has failed the check `health`.
+
+    An API server that computes without answering is silent, and gets the stall limit.
+    """
     result = rank.get_result("health")
     is_busy = "timed_out" in result.measurements and "server_busy" in rank.get_result("engine").measurements
     if not rank.has_failed("health") or is_busy or "works" in _get_progress(rank):
@@ -236,7 +242,7 @@ def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | 
 
 
 def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
-    """Several requests wait, and only tests are answered, even if not all of them.
+    """Return a symptom if several requests wait, and only tests get responses, even if not all of them.
 
     Requests that a relay will repeat count only if new ones stall too. The restart then waits for the repetitions.
     """
@@ -259,7 +265,7 @@ def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
 
 
 def _find_stuck_repetitions(rank: ComponentView, _: Snapshot) -> Symptom | None:
-    """The relay has had the time to repeat the stuck requests, and the rank still serves no client."""
+    """Return a symptom if the relay has had the time to repeat the stuck requests, and no client is served."""
     progress = rank.get_result("progress")
     if not (lasted_s := progress.measurements.get("stuck_again_s")):
         return None
@@ -269,7 +275,10 @@ def _find_stuck_repetitions(rank: ComponentView, _: Snapshot) -> Symptom | None:
 
 
 def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
-    """Requests with cache hits wait for ever, test prompts too. Others are answered, so the rank is not silent."""
+    """Return a cause if the rank has lost its connection to the cache.
+
+    Requests with cache hits then wait for ever, test prompts too. Others get responses, so the rank is not silent.
+    """
     progress = _get_progress(rank)
     backlog_s = progress.get("backlog_s", 0.0)
     if rank.get_result("cache").measurements.get("lost", 0.0) < LOST_RETRIEVALS or not backlog_s:
@@ -310,12 +319,12 @@ def _get_missed_tests(rank: ComponentView) -> tuple[float, str]:
 
 
 def _is_group_idle(rank: ComponentView, snapshot: Snapshot) -> bool:
-    """A rank that waits for another one uses no CPU time either. Only if none of them does, all hang."""
+    """Whether no rank of the group here uses CPU time. A single idle rank may only be waiting for another one."""
     return all("no_cpu" in member.get_result("engine").measurements for member in _list_group_members(rank, snapshot))
 
 
 def _list_group_members(rank: ComponentView, snapshot: Snapshot) -> list[ComponentView]:
-    """The members of the rank's group on this node, without lost ranks, whose checks are outdated."""
+    """Return the members of the rank's group on this node, without lost ranks, whose checks are outdated."""
     group = snapshot.groups.get(rank.spec.group or "")
     members = snapshot.list_remaining_members(group) if group else []
     return [member for member in members if member.tier is Tier.ENGINE] or [rank]

@@ -109,7 +109,10 @@ def find_engine_fault(group: GroupView, snapshot: Snapshot) -> Cause | None:
 
 
 def _get_poll(group: GroupView, snapshot: Snapshot) -> EnginePoll:
-    """Answers from before the present step prove nothing: an engine was also healthy before its fault."""
+    """Return the engines' poll from the present step of the record.
+
+    Earlier ones prove nothing: an engine was also healthy before its fault.
+    """
     poll = snapshot.engine_polls.get(group.name, EnginePoll())
     return poll if poll.record_order == group.record.order else EnginePoll(can_scale_down=poll.can_scale_down)
 
@@ -150,7 +153,10 @@ def _handle_failure(group: GroupView, failure: Cause, snapshot: Snapshot) -> Ste
 
 
 def _record_loss(group: GroupView, lost: list[str], cause: Cause, snapshot: Snapshot) -> Step:
-    """An attempt in progress cannot succeed without these ranks, so another one follows."""
+    """Return the recovery without the lost ranks, or the cause if the group cannot continue without them.
+
+    An attempt in progress cannot succeed without these ranks, so another one follows.
+    """
     nodes = {node for rank, node in get_remaining_ranks(group, snapshot).items() if rank not in lost}
     if not nodes or not _get_poll(group, snapshot).can_scale_down:
         return cause
@@ -166,7 +172,10 @@ def _record_loss(group: GroupView, lost: list[str], cause: Cause, snapshot: Snap
 
 
 def get_deadline(group: GroupView, snapshot: Snapshot) -> float:
-    """A recovery cannot continue without etcd, so its time begins again after an outage."""
+    """Return when the recovery counts as failed.
+
+    A recovery cannot continue without etcd, so its time begins again after an outage.
+    """
     began_at = max(group.recovery_changed_at, group.record_read_at, snapshot.etcd_status_since)
     return began_at + snapshot.settings.recovery_timeout_s
 
@@ -251,7 +260,10 @@ def _find_lost_rank(group: GroupView, snapshot: Snapshot) -> Step:
 
 
 def _begin_attempt(group: GroupView, snapshot: Snapshot) -> Step:
-    """An engine rejects an instruction before it is unhealthy, and the others wait only 10 s for it."""
+    """Begin an attempt once all engines are unhealthy.
+
+    An engine rejects an instruction before it is unhealthy, and the others wait only 10 s for it.
+    """
     recovery = group.record.recovery
     if recovery.request_id or not are_all_engines(EngineState.UNHEALTHY, group, snapshot):
         return None
@@ -267,7 +279,10 @@ def _begin_attempt(group: GroupView, snapshot: Snapshot) -> Step:
 
 
 def complete_recovery(group: GroupView, snapshot: Snapshot) -> EngineRecovery | None:
-    """A `retry` may also have come from an operator, without an attempt in the record."""
+    """Return the completed recovery if all engines are healthy and a test has got a response.
+
+    A `retry` may also have come from an operator, without an attempt in the record.
+    """
     recovery = group.record.recovery
     completion = _get_poll(group, snapshot).completion
     has_answered = completion is not None and (completion.status is CheckStatus.OK or completion.passes_gate)

@@ -10,7 +10,10 @@ from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
 
 
 def get_recovery(group: str, snapshot: Snapshot) -> EngineRecovery:
-    """The losses of a group that an operator has stopped no longer count: it starts again with all ranks."""
+    """Return the state of a group's recovery.
+
+    The losses of a group that an operator has stopped no longer count: it starts again with all ranks.
+    """
     record = get_group_record(group, snapshot)
     return record.recovery if record and not is_stopped(group, snapshot) else EngineRecovery()
 

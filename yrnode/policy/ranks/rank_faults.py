@@ -21,7 +21,10 @@ def list_rank_faults(group: str, snapshot: Snapshot) -> list[Cause]:
 
 
 def has_sleeping_rank(group: str, snapshot: Snapshot) -> bool:
-    """The cause of a rank on this node may be older than its sleep, so its check counts."""
+    """Whether a rank of the group sleeps, on any node.
+
+    The cause of a rank on this node may be older than its sleep, so its check counts.
+    """
     members = snapshot.list_members(snapshot.groups[group]) if group in snapshot.groups else []
     if any("asleep" in rank.get_result("sleep").measurements for rank in members if rank.state in PAST_STARTUP):
         return True

@@ -8,7 +8,7 @@ from yrnode.model.snapshot import Snapshot
 
 
 def find_end_reason(rank: str, snapshot: Snapshot) -> str:
-    """Why the rank must not have a standby now, or an empty string."""
+    """Return why the rank must not have a standby now, or an empty string."""
     view = snapshot.components.get(rank)
     if view is None or view.spec.group is None or not view.spec.standby:
         return "it is no longer configured"

@@ -65,7 +65,7 @@ def _is_stuck(rank: ComponentView, snapshot: Snapshot) -> bool:
 
 
 def list_involved_groups(name: str, snapshot: Snapshot) -> tuple[str, ...]:
-    """The group, and those with which it exchanges blocks."""
+    """Return the group, and those with which it exchanges blocks."""
     return name, *(snapshot.group_layouts[name].peers if name in snapshot.group_layouts else ())
 
 

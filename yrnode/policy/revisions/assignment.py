@@ -78,7 +78,10 @@ def _may_be_restored(name: str, snapshot: Snapshot) -> bool:
 
 
 def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bool:
-    """A group that the current revision does not have exists until it is stopped, also in etcd."""
+    """Whether the group exists.
+
+    A group that the current revision does not have exists until it is stopped, also in etcd.
+    """
     revisions = snapshot.revisions
     group = snapshot.groups.get(name)
     record = get_group_record(name, snapshot)

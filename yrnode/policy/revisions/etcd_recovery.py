@@ -28,7 +28,7 @@ def is_later_revision(found: str, snapshot: Snapshot) -> bool:
 
 
 def has_later_replacements(found: str, replacements: int, snapshot: Snapshot) -> bool:
-    """Spares become members without a new revision."""
+    """Whether another node has this revision with more replacements. Spares become members without a new revision."""
     return found == snapshot.revisions.current and replacements > snapshot.revisions.replacements.count
 
 

@@ -161,7 +161,10 @@ def _has_other_transfer(group: str, peer: str, revision: str, snapshot: Snapshot
 
 
 def _loses_needed_handoff(name: str, revision: str, snapshot: Snapshot) -> bool:
-    """A router that has become `kind: relay` does not return with the group, and could no longer use it."""
+    """Whether the revision lacks a handoff that the router needs.
+
+    A router that has become `kind: relay` does not roll back with the group, and could no longer use it.
+    """
     layout = snapshot.revisions.get_layout(revision, name)
     if layout is None or layout.hands_off or not snapshot.group_layouts[name].hands_off:
         return False

@@ -157,7 +157,10 @@ def _evaluate_group(name: str, record: GroupRecord, snapshot: Snapshot) -> Rollo
 
 
 def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
-    """A router that does not work is not waited for: it may need a rollout itself."""
+    """Whether a working router still lacks the group.
+
+    A router that does not work is not waited for: it may need a rollout itself.
+    """
     if name not in snapshot.router_layout.groups or route.has_failed(snapshot):
         return False
     present = routers.list_present_routers(snapshot).values()

@@ -48,7 +48,10 @@ def _has_checked_revision(snapshot: Snapshot) -> bool:
 
 
 def _is_due(status: TargetStatus, statuses: Sequence[TargetStatus]) -> bool:
-    """A stopped or new group takes the revision at its start. A router or a service follows its other nodes."""
+    """Whether the returning node has to roll out this target now.
+
+    A stopped or new group takes the revision at its start. A router or a service follows its other nodes.
+    """
     if status.progress is RolloutProgress.REQUESTED:
         return False
     if status.tier is Tier.ENGINE:

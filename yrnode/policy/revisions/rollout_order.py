@@ -92,8 +92,11 @@ def _holds(failed: TargetStatus, status: TargetStatus, replicas: Collection[str]
 
 
 def _get_position(status: TargetStatus) -> tuple[bool, int, bool]:
-    """Removals follow the groups that may still use them. Within a tier, a target that does not work is first, so
-    that it can serve while the others restart."""
+    """Return the key by which the targets of a rollout are sorted.
+
+    Removals follow the groups that may still use them. Within a tier, a target that does not work is first, so that
+    it can serve while the others restart.
+    """
     return status.is_removed, status.order, status.progress is RolloutProgress.READY
 
 

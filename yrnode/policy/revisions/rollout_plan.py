@@ -164,7 +164,10 @@ def list_rejecting_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
 
 
 def _find_missing_node(plan: RolloutPlan, snapshot: Snapshot) -> str:
-    """A group may serve without a node that it needs for a start, unless the rollout replaces that node."""
+    """Return why a group could not start again for lack of a node, or an empty string.
+
+    A group may serve without a node that it needs for a start, unless the rollout replaces that node.
+    """
     for name in plan.interrupted:
         layout = snapshot.revisions.get_layout(snapshot.revisions.current, name)
         needed = layout.nodes if layout and name in (plan.target, *plan.joined) else None
@@ -181,7 +184,10 @@ def _find_unready_member(plan: RolloutPlan, snapshot: Snapshot) -> str:
 
 
 def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
-    """The nodes that start processes from the current revision. For a removal, also those that replace the node."""
+    """Return the nodes that start processes from the current revision.
+
+    For a removal, also those that replace the node.
+    """
     current = snapshot.revisions.rendered[snapshot.revisions.current]
     fenced = snapshot.cluster.fences
     if plan.target not in current.layouts:
@@ -248,7 +254,10 @@ def evaluate_earlier_steps(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[
 
 
 def _list_early_handoff_changes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
-    """Prefill and decode get the relay's hook before the relay connects them, and keep it for as long as it does."""
+    """Return the problems of a rollout that changes the handoff in the wrong order.
+
+    Prefill and decode get the relay's hook before the relay connects them, and keep it for as long as it does.
+    """
     layouts = snapshot.group_layouts
     new = snapshot.revisions.rendered[snapshot.revisions.current].router
     if plan.target == ROUTER and new.hands_off:
@@ -262,7 +271,10 @@ def _list_early_handoff_changes(plan: RolloutPlan, snapshot: Snapshot) -> list[s
 
 
 def _evaluate_services(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
-    """A serving group stops only when the services that it needs for its next start are ready."""
+    """Return the problems with the services that the groups need, and those that the rollout waits for.
+
+    A serving group stops only when the services that it needs for its next start are ready.
+    """
     problems = []
     awaited = list[str]()
     for name in plan.interrupted:
@@ -274,7 +286,10 @@ def _evaluate_services(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str]
 
 
 def _evaluate_backends(snapshot: Snapshot) -> tuple[list[str], list[str]]:
-    """The router exchanges the groups behind it only when the new ones serve."""
+    """Return the problems with the router's new groups, and those that the rollout waits for.
+
+    The router exchanges the groups behind it only when the new ones serve.
+    """
     old = snapshot.router_layout
     new = snapshot.revisions.rendered[snapshot.revisions.current].router
     serving = [name for name in snapshot.group_layouts if is_serving(name, snapshot)]
@@ -290,7 +305,10 @@ def _evaluate_backends(snapshot: Snapshot) -> tuple[list[str], list[str]]:
 
 
 def _evaluate_other_nodes(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
-    """A node changes only while no other one restarts, and while the new settings work wherever they run."""
+    """Return the problems with the target's other nodes, and those that the rollout waits for.
+
+    A node changes only while no other one restarts, and while the new settings work wherever they run.
+    """
     statuses = list_target_statuses(snapshot)
     others = {status.node: status for status in statuses if status.name == plan.target}
     own = others.pop(plan.member)
@@ -306,7 +324,10 @@ def _evaluate_other_nodes(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[s
 
 
 def _list_remaining_users(removed: TargetStatus, statuses: list[TargetStatus], snapshot: Snapshot) -> list[str]:
-    """A group that still runs earlier settings may use the target at its old address."""
+    """Return a problem for each group that may still need a removed target.
+
+    A group that still runs earlier settings may use the target at its old address.
+    """
     running = snapshot.revisions.rendered.get(removed.rollout.revision)
     users = running.needed_by.get(removed.name, ()) if running else ()
     return [

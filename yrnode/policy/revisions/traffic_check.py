@@ -146,7 +146,10 @@ def count_since(first: RelayEvidence, latest: RelayEvidence) -> RelayEvidence:
 
 
 def _merge_evidence(parts: Sequence[TrafficEvidence]) -> TrafficEvidence:
-    """The errors of all relays add up. Their figures do not, so the busiest relay that has any provides them."""
+    """Merge the evidence of several relays.
+
+    The errors of all relays add up. Their figures do not, so the busiest relay that has any provides them.
+    """
     busiest_first = sorted(parts, key=lambda part: -part.requests)
     return TrafficEvidence(
         requests=sum(part.requests for part in parts),
@@ -164,13 +167,19 @@ def _merge_errors(errors: Iterable[NewError]) -> tuple[NewError, ...]:
 
 
 def _is_idle(group: WatchedGroup, evidence: TrafficEvidence, options: TrafficCheckOptions) -> bool:
-    """The restart has shown whether requests arrive, so an idle cluster needs no further time."""
+    """Whether the last request was so long ago that the check can end.
+
+    The restart has shown whether requests arrive, so an idle cluster needs no further time.
+    """
     limit_s = max(MIN_QUIET_S, min(group.restart_s, options.timeout_s))
     return evidence.quiet_s is None or evidence.quiet_s > limit_s
 
 
 def _is_enough(group: WatchedGroup, evidence: TrafficEvidence, watched_s: float) -> bool:
-    """Any doubt prolongs the watch: a rare error may become proof, and a slow start may end."""
+    """Whether the group has been watched for long enough.
+
+    Any doubt prolongs the watch: a rare error may become proof, and a slow start may end.
+    """
     if not evidence.has_baseline:
         return True
     if evidence.errors:
@@ -181,7 +190,10 @@ def _is_enough(group: WatchedGroup, evidence: TrafficEvidence, watched_s: float)
 
 
 def _weaken_error(error: NewError) -> ResponseChange:
-    """A client that repeats one request proves nothing about others, but chance does not explain its errors."""
+    """Turn an error that is not proof into a mere change of the responses.
+
+    A client that repeats one request proves nothing about others, but chance does not explain its errors.
+    """
     return ResponseChange(error.describe(), is_clear=len(error.requests) >= PROOF_REQUESTS)
 
 

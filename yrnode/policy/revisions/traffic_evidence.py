@@ -62,7 +62,10 @@ class GroupUpdate:
 
 
 def _is_lowered(before: object, after: object) -> bool:
-    """A limit that was not stated, or that is a mapping, may have been higher."""
+    """Whether a limit may have been lowered.
+
+    A limit that was not stated, or that is a mapping, may have been higher.
+    """
     if str(after).startswith("{"):
         return after != before
     old, new = parse_model_length(before), parse_model_length(after)
@@ -105,7 +108,10 @@ def _list_groups(attempt: AttemptRecord) -> Collection[str]:
 
 
 def find_evidence(update: GroupUpdate, relay: RelayRecords, now: float) -> TrafficEvidence:
-    """The result lacks the number of requests, because the records are only a window."""
+    """Return what one relay's records show about the updated group.
+
+    The result lacks the number of requests, because the records are only a window.
+    """
     records = _GroupRecords(update, relay)
     evidence = _compare_with_replicas(records, now) if update.old_replicas else _compare_with_past(records)
     pending = _count_pending(evidence, update, relay, now)
@@ -177,7 +183,10 @@ class _GroupRecords:
 
 
 def _may_be_for_pool(record: RequestRecord, update: GroupUpdate) -> bool:
-    """A request has no group if a router has chosen the rank, or if no rank has got it."""
+    """Whether the request may have been for the updated group's pool.
+
+    A request has no group if a router has chosen the rank, or if no rank has got it.
+    """
     groups = {name for attempt in record.attempts for name in _list_groups(attempt) if name}
     return not groups or not groups.isdisjoint(update.generations)
 
@@ -258,7 +267,10 @@ def _find_doubt(errors: Sequence[Rejection], elsewhere: Sequence[Rejection], rec
 
 
 def _list_uncompared_errors(records: _GroupRecords) -> Iterator[ResponseChange]:
-    """The relay cannot try every request on another replica. Their clients may be at fault, so they prove nothing."""
+    """Yield the new errors of requests that were not tried on another replica.
+
+    The relay cannot try every request on another replica. Their clients may be at fault, so they prove nothing.
+    """
     uncompared = (record for record in records.present if len(record.attempts) == 1)
     if any(records.old):
         changes, _ = _list_new_errors(uncompared, [*records.old, records.previous], records, "without the update")
@@ -294,7 +306,7 @@ def _list_lasting_differences(
 
 
 def _describe_flaw(difference: Difference, baseline: str, update: GroupUpdate) -> ResponseChange:
-    """A lower context limit also ends responses earlier."""
+    """Describe a flaw of the responses. Shorter ones are no proof after a lower context limit, which causes them."""
     flaw = difference.flaw
     is_planned = flaw in _LENGTH_FLAWS and CONTEXT_LIMIT in update.lowered_limits
     text = f"has {flaw.value}: {difference.describe(baseline)}"

@@ -76,7 +76,10 @@ def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[PublishRequ
 
 
 def _decide_withdrawal(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> PublishRequest | None:
-    """The attempt is set back. Otherwise the next fault would roll out the revision."""
+    """Withdraw a rollout that would cause an outage.
+
+    Its attempt is set back, or the next fault would roll out the revision.
+    """
     if not _may_withdraw(name, snapshot) or not must_withdraw(name, rollout, snapshot):
         return None
     return _withdraw(name, "rollout", replace(rollout, attempt=0, withdrawn=_NO_SUBSTITUTE), snapshot)

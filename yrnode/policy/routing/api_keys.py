@@ -66,7 +66,10 @@ def _get_keys(name: str, revision: str, snapshot: Snapshot) -> tuple[str, ...] |
 
 
 def _stays_down(name: str, snapshot: Snapshot) -> bool:
-    """A group that only restarts keeps its key, and ranks may serve while their daemon is absent."""
+    """Whether the group is down, and will not return by itself.
+
+    A group that only restarts keeps its key, and ranks may serve while their daemon is absent.
+    """
     if list_fenced_members(name, snapshot):
         return True
     record = get_group_record(name, snapshot)

@@ -257,7 +257,10 @@ def select_relay_backends(
 
 
 def _is_dispensable(desired: DesiredBackend, routed: Collection[str]) -> bool:
-    """Replicas that stall for one cause do so in turns, and a router without a backend rejects each request."""
+    """Whether a backend may be removed, because it needs no substitute or one is routed.
+
+    Replicas that stall for one cause do so in turns, and a router without a backend rejects each request.
+    """
     return not desired.substitutes or any(name in routed for name in desired.substitutes)
 
 

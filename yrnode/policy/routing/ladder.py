@@ -115,7 +115,7 @@ def _record_success(snapshot: Snapshot, is_queued: bool) -> Change:
 
 
 def _climb(route: RequestRoute, test: Measurements, snapshot: Snapshot) -> Change | None:
-    """The test has failed with the present processes."""
+    """Choose the next remedy after the test has failed with the present processes."""
     ladder = snapshot.ladder
     if not test.get("narrowed") or route.clients_succeed or _must_wait(route.groups, snapshot):
         return None

@@ -110,12 +110,15 @@ def has_like_prompt(own: Work, partner: Work) -> bool:
 
 
 def has_like_limit(own: Work, partner: Work) -> bool:
-    """The partner could not have had a much longer response."""
+    """Whether the prompts are alike, and the partner could not have had a much longer response."""
     return partner.token_limit <= MARGIN * own.token_limit and has_like_prompt(own, partner)
 
 
 def has_like_neighbors(own: Work, partner: Work) -> bool:
-    """Other prompts delay a request. A slow replica collects requests, so their inflow counts, not their number."""
+    """Whether the prompts are alike, and the request had no more competition than its partner.
+
+    Other prompts delay a request. A slow replica collects requests, so their inflow counts, not their number.
+    """
     has_like_misses = _is_at_most(own.attempt.prompt_rate, partner.attempt.prompt_rate)
     has_like_bodies = _is_at_most(own.attempt.body_rate, partner.attempt.body_rate)
     return has_like_misses and has_like_bodies and has_like_prompt(own, partner)
@@ -131,7 +134,10 @@ def has_like_prefill(own: Work, partner: Work) -> bool:
 
 
 def has_like_generation(own: Work, partner: Work) -> bool:
-    """A response whose client has left may have had any length up to its limit."""
+    """Whether the prefill is alike, and the request has not generated much more than its partner.
+
+    A response whose client has left may have had any length up to its limit.
+    """
     tokens = (own.tokens or 0) if own.is_complete else own.token_limit
     return tokens <= MARGIN * (partner.tokens or 0) and has_like_prefill(own, partner)
 

@@ -140,7 +140,10 @@ class PoorResponseFinder:
                 return
 
     def _has_poor_output(self, name: str) -> bool:
-        """Such a replica may be fast only because it does less work."""
+        """Whether the replica's responses have another flaw than slowness.
+
+        It may be fast only because it does less work.
+        """
         difference = self._verdicts[name].difference
         return difference is not None and not difference.flaw.is_slowness
 
@@ -222,7 +225,10 @@ def _list_replicas(
 
 
 def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFinding]:
-    """A group has one finding of each reason. It names the first subject, and avoids all of them."""
+    """Yield the findings about the replicas at fault.
+
+    A group has one finding of each reason. It names the first subject, and avoids all of them.
+    """
     blamed = (
         ((verdict.group, verdict.difference.flaw.is_slowness), (name, verdict.difference.flaw))
         for name, verdict in verdicts.items()

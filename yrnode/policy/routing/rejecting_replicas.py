@@ -72,7 +72,10 @@ def _group_proof(rejections: Iterable[Rejection], evidence: ReplicaEvidence) -> 
 
 
 def _select_unreported(errors: Sequence[Rejection], evidence: ReplicaEvidence) -> list[Rejection]:
-    """A rank that gives only server errors is reported by its own node, as not answering."""
+    """Return the errors of those ranks that also have successes.
+
+    A rank that gives only server errors is reported by its own node, as not answering.
+    """
     by_rank = group_pairs((each.rejected.rank, each) for each in errors)
     working = (own for rank, own in by_rank.items() if _count_successes(rank, own[0].request.ended_at, evidence))
     return [each for own in working for each in own]

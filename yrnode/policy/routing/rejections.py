@@ -54,7 +54,7 @@ class Rejection:
 
     @property
     def description(self) -> str:
-        """Such as "status 404: the model does not exist". It has no text of the request."""
+        """The error in words, such as "status 404: the model does not exist". It has no text of the request."""
         kind = ERROR_KINDS.get(self.rejected.error)
         # The error event of a stream follows status 200.
         status = max(self.rejected.status, _SERVER_ERROR if self.is_server_error else 0)

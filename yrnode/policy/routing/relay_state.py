@@ -126,7 +126,7 @@ def _list_removals(snapshot: Snapshot) -> Iterator[tuple[str, RemovedBackend]]:
 
 
 def _classify_end(name: str, record: GroupRecord) -> RemovalCause:
-    """Why the requests of the previous generation have ended, or those before a recovery inside the engines."""
+    """Return why the requests have ended: those of the previous generation, or those before an engine recovery."""
     if record.recovery.count:
         return "raised" if record.recovery.cause and _has_raised(record.recovery.cause) else "other"
     if _has_raised(record.cause):

@@ -117,7 +117,7 @@ def has_recovered(
 
 
 def is_much_slower(flaw: Flaw, own_s: float, reference_s: float, load_ratio: float = 1.0) -> bool:
-    """The rule for the relay's records and for vLLM's metrics.
+    """Whether a time is much worse than its reference, in the relay's records or in vLLM's metrics.
 
     A larger batch excuses a slower step. The balancer keeps the `load_ratio` of a slow replica too low for that.
     """
@@ -247,7 +247,10 @@ def _summarize_pairs(flaw: Flaw, pairs: Sequence[_Pair], odds: float, min_size: 
 
 
 def _has_run(work: Work) -> bool:
-    """A client that leaves a stalled request shows at least how long it has waited."""
+    """Whether the attempt's times are usable.
+
+    A client that leaves a stalled request shows at least how long it has waited.
+    """
     return work.attempt.outcome in (COMPLETED, CANCELLED, *BROKEN_OUTCOMES)
 
 
@@ -278,7 +281,7 @@ def _read_emptiness(work: Work) -> float | None:
 
 
 def _read_truncation(work: Work) -> float | None:
-    """A response is truncated if the rank has ended it below the client's limit."""
+    """Return 1 if the rank has ended the response below the client's limit, else 0, or None if that is unknown."""
     length = _read_length(work)
     if length is None:
         return None

@@ -102,7 +102,10 @@ def list_answering_groups(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def _list_answering(groups: tuple[str, ...], snapshot: Snapshot) -> tuple[str, ...]:
-    """Prefill and encoders also succeed with requests that fail later."""
+    """Return the groups that send the final response.
+
+    Prefill and encoders also succeed with requests that fail later.
+    """
     layout = snapshot.router_layout
     earlier = {*layout.encoders, *filter(layout.is_stage, groups)}.difference(layout.decode)
     return tuple(name for name in groups if name not in earlier)

@@ -19,7 +19,7 @@ _MAX_ENTRIES = 10_000
 
 
 def find_directory_user(*paths: Path) -> str:
-    """Which process uses one of these files and directories, and how. Empty if none is found."""
+    """Describe which process uses one of these files and directories, and how, or return an empty string."""
     # Read only if there is a file: the kernel takes more than 10 ms for it.
     get_locks = functools.cache(_read_locks)
     for file in itertools.chain.from_iterable(map(_list_files, paths)):
@@ -40,7 +40,7 @@ def _list_files(path: Path) -> Iterable[str]:
 
 
 def _find_listener(path: str) -> int | None:
-    """The pid of the process that listens on a socket, 0 if it is not known, None if there is none.
+    """Return the pid of the process that listens on a socket, 0 if it is not known, None if there is none.
 
     The socket itself is tried, because the kernel's list /proc/net/unix can be forged: a socket whose name contains a
     line break adds a line to it.
@@ -64,7 +64,7 @@ def _find_listener(path: str) -> int | None:
 
 
 def _read_locks() -> dict[tuple[int, int], int]:
-    """The pids of the processes that have locked a file, by its device and inode."""
+    """Return the pids of the processes that have locked a file, by its device and inode."""
     locks = {}
     for line in read_text("/proc/locks").splitlines():
         # "3: FLOCK ADVISORY WRITE 4711 08:01:1234 0 EOF". With "->", a process only waits for the lock.

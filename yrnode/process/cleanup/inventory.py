@@ -58,7 +58,7 @@ def find_leftovers(scope: InventoryScope) -> list[Leftover]:
 
 
 def load_records(owner: InstanceOwner) -> dict[str, InstanceRecord]:
-    """The readable records in run_dir, by component."""
+    """Return the readable records in run_dir, by component."""
     records: dict[str, InstanceRecord] = {}
     for name in list_directory(owner.run_dir):
         if name.endswith(".json"):
@@ -77,7 +77,7 @@ def is_anything_running(owner: InstanceOwner) -> bool:
 
 
 def list_recorded_processes(owner: InstanceOwner, specs: Iterable[ComponentSpec] = ()) -> list[ProcessInfo]:
-    """The running processes of the instances with a record in run_dir."""
+    """Return the running processes of the instances with a record in run_dir."""
     return [p for processes in find_recorded_processes(load_records(owner), specs).values() for p in processes]
 
 
@@ -153,7 +153,7 @@ def _end_processes(scope: InventoryScope, mark: str) -> str:
 
 
 def _find_ports(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
-    """Ports that components need and foreign processes use. Processes of this node are listed themselves."""
+    """Yield ports that components need and foreign processes use. Processes of this node are listed themselves."""
     own_pids = {p.pid for found in instances.marked.values() for p in found.own} | instances.components.keys()
     for spec in scope.specs:
         for need in spec.required_ports:
@@ -166,7 +166,7 @@ def _find_ports(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Le
 
 
 def _find_shared_memory(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
-    """Segments that engines have created, in groups with the same owner and status."""
+    """Yield segments that engines have created, in groups with the same owner and status."""
     users, hidden_ticks = read_memory_users()
     creators = {segment: record for record in instances.records.values() for segment in record.shared_memory}
     remaining = load_remaining_memory(scope.owner.run_dir)

@@ -49,7 +49,7 @@ class Leftover:
         return self.status in (LeftoverStatus.REMOVABLE, LeftoverStatus.UNKNOWN) or self.blocks_start
 
     def to_dict(self) -> LeftoverJson:
-        """The fields that a reader of the JSON output needs."""
+        """Return the fields that a reader of the JSON output needs."""
         return {
             "kind": self.kind,
             "description": self.description,

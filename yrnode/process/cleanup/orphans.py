@@ -11,37 +11,42 @@ from yrnode.process.process_table import ProcessInfo
 
 
 def build_mark_prefix(owner: str, component: str) -> str:
-    """The beginning of the marks of all instances of a component. `owner` is "<cluster>/<node>"."""
+    """Return the beginning of the marks of all instances of a component. `owner` is "<cluster>/<node>"."""
     return f"{owner}/{component}/"
 
 
 def get_marked_component(mark: str) -> str:
-    """The component in a mark, "<cluster>/<node>/<component>/<instance>"."""
+    """Return the component in a mark, "<cluster>/<node>/<component>/<instance>"."""
     return mark.split("/", 2)[-1].rpartition("/")[0]
 
 
 def find_marked_processes(prefix: str, state_dir: Path, log: Path | None = None) -> dict[str, MarkedProcesses]:
-    """The running processes with a mark that begins with `prefix`, by mark. `log`: the component's, if it is one."""
+    """Return the running processes with a mark that begins with `prefix`, by mark.
+
+    `log`: the component's, if it is one.
+    """
     found = instance_token.scan_marked_processes(prefix, state_dir)
     directories = {mark: state_dir / get_marked_component(mark).replace("/", "-") for mark in found}
     return {mark: ownership.classify_processes(found[mark], (), directories[mark], log) for mark in found}
 
 
 def find_own_processes(prefix: str, state_dir: Path, log: Path | None = None) -> list[ProcessInfo]:
-    """The processes with such a mark that belong to the marked instances."""
+    """Return the processes with such a mark that belong to the marked instances."""
     return [p for marked in find_marked_processes(prefix, state_dir, log).values() for p in marked.own]
 
 
 def find_uncertain_processes(prefix: str, state_dir: Path, log: Path | None = None) -> list[ProcessInfo]:
-    """The processes with such a mark that may belong to the marked instances. They must not get a signal, and their
-    component must not start."""
+    """Return the processes with such a mark that may belong to the marked instances.
+
+    They must not get a signal, and their component must not start.
+    """
     return [p for marked in find_marked_processes(prefix, state_dir, log).values() for p in marked.uncertain]
 
 
 def find_unlisted_processes(
     owner: str, state_dir: Path, components: Collection[str], listed_ticks: int
 ) -> list[ProcessInfo]:
-    """The processes of this node's components that are not among `components`, as listed at `listed_ticks`.
+    """Return the processes of this node's components that are not among `components`, as listed at `listed_ticks`.
 
     A rollout may have added and started another component since then.
     """

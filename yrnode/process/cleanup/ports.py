@@ -108,7 +108,7 @@ async def wait_for_port(host: str, port: int) -> PortConflict | None:
 
 
 def find_holder(host: str, port: int) -> PortHolder:
-    """The listener on this address or on all addresses, or else a connection that has the port at its local end."""
+    """Return the listener on this address or on all addresses, or else a connection with this local port."""
     try:
         connections = psutil.net_connections("tcp")
     except psutil.Error:
@@ -127,8 +127,10 @@ def do_addresses_overlap(host: str, other: str) -> bool:
 
 
 def find_free_port(host: str, claimed: Collection[int] = ()) -> int:
-    """A port that can be bound now and is not `claimed`, if possible one that the kernel does not give to clients.
-    OSError if there is none."""
+    """Return a port that can be bound now and is not `claimed`.
+
+    If possible, it is one that the kernel does not give to clients. Raises OSError if there is none.
+    """
     low, high = read_ephemeral_range()
     for is_ephemeral in (False, True):
         candidates = [p for p in CHOSEN_PORTS if (low <= p <= high) == is_ephemeral and p not in claimed]
@@ -139,6 +141,6 @@ def find_free_port(host: str, claimed: Collection[int] = ()) -> int:
 
 
 def read_ephemeral_range() -> tuple[int, int]:
-    """The ports that the kernel gives to clients."""
+    """Return the ports that the kernel gives to clients."""
     low, high = (read_text("/proc/sys/net/ipv4/ip_local_port_range") or "32768 60999").split()
     return int(low), int(high)

@@ -19,7 +19,7 @@ _LOCK = threading.Lock()
 
 
 def load_remaining_memory(run_dir: Path) -> dict[SharedMemorySegment, int]:
-    """The segments of ended instances that remain, with the start of their instance in clock ticks since boot."""
+    """Return the remaining segments of ended instances, each with its instance's start in clock ticks since boot."""
     try:
         data = json_file.read_json(run_dir / LEFTOVERS_FILE) or {}
         if data.get("boot") != process_table.read_boot_id():
@@ -57,8 +57,10 @@ def remove_instance_memory(
 
 
 def read_memory_users() -> tuple[dict[SharedMemorySegment, int], int]:
-    """A process that maps each segment, and the start of the youngest process whose mapped memory cannot be read (-1
-    if there is none)."""
+    """Return a process that maps each segment, and the start of the youngest process with unreadable maps.
+
+    That start is -1 if there is no such process.
+    """
     users: dict[SharedMemorySegment, int] = {}
     hidden_ticks = -1
     for process in process_table.list_processes():
