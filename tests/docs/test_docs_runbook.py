@@ -9,8 +9,7 @@ import pytest
 
 from tests.support.pages import ROOT, list_anchors
 from tests.support.releases import FORMAT_1, LAST_RELEASE, VERSIONS, require_commit
-from yrnode.api.runbook import find_section, make_anchor
-from yrnode.api.runbook_page import render_runbook
+from yrnode.api.runbook import find_section, make_anchor, render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE

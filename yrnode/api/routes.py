@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from aiohttp import web
 from annotated_types import Ge, Le
 
-from yrnode.api import availability, cache_stats, event_streams, request_limits, runbook_page, traffic, web_page
+from yrnode.api import availability, cache_stats, event_streams, request_limits, runbook, traffic, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
-from yrnode.api.npus import build_npus
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import MAX_BODY_BYTES, MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM, Route
@@ -246,7 +245,7 @@ async def _get_traffic(request: web.Request) -> web.Response:
 
 async def _get_npus(request: web.Request) -> web.Response:
     reports = await request.app[NODE].collect_npus()
-    return await request.app[LIMITS].run_in_turn(lambda: web.json_response(build_npus(reports)))
+    return await request.app[LIMITS].run_in_turn(lambda: web.json_response(traffic.build_npus(reports)))
 
 
 def _get_scrape_targets(request: web.Request) -> web.Response:
@@ -324,9 +323,9 @@ def _get_page(request: web.Request) -> web.Response:
 
 
 async def _get_runbook(request: web.Request) -> web.Response:
-    text = await asyncio.to_thread(runbook_page.render_runbook, "zh" if request.query.get("lang") == "zh" else "en")
+    text = await asyncio.to_thread(runbook.render_runbook, "zh" if request.query.get("lang") == "zh" else "en")
     return web.Response(
-        text=text, content_type="text/html", headers={"Content-Security-Policy": runbook_page.CONTENT_POLICY}
+        text=text, content_type="text/html", headers={"Content-Security-Policy": runbook.CONTENT_POLICY}
     )
 
 

@@ -1,4 +1,4 @@
-"""Build the JSON of `GET /traffic` from the reports of the nodes."""
+"""Build the JSON of `GET /traffic` and `GET /npus` from the reports of the nodes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.routed_groups import list_answering_groups, list_encoders
 from yrnode.config.served_models import collect_served_names
 from yrnode.model.grouping import group_pairs
+from yrnode.model.npu import NodeNpus
 from yrnode.model.traffic import (
     STEP_S,
     WINDOW_S,
@@ -27,6 +28,7 @@ from yrnode.model.traffic import (
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_decode_groups
 
 if TYPE_CHECKING:
+    from yrnode.interface.npus import NpuJson, NpusJson
     from yrnode.interface.traffic import (
         BusiestClientJson,
         EndpointJson,
@@ -264,3 +266,15 @@ def build_failed_requests(reports: Reports) -> list[FailedRequestJson]:
         }
         for request in select_failed_requests(nodes)
     ]
+
+
+def build_npus(reports: Mapping[str, NodeNpus | str]) -> NpusJson:
+    """Build the JSON of `GET /npus`. `reports`: by node, its report or why there is none."""
+    npus: NpusJson = {"nodes": {}, "missing_nodes": {}}
+    for node, report in sorted(reports.items()):
+        if isinstance(report, str):
+            npus["missing_nodes"][node] = report
+        elif report.age_s is not None:
+            devices = [cast("NpuJson", vars(device)) for device in report.devices]
+            npus["nodes"][node] = {"age_s": round(report.age_s, 1), "devices": devices}
+    return npus
