@@ -38,7 +38,7 @@ from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.persisted_state import LADDER_FILE, PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
-from yrnode.node.routing import draining, remedies
+from yrnode.node.routing import draining, routing
 from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.warning_events import WarningEvents
@@ -180,12 +180,12 @@ async def test_a_remedy_is_published_only_after_it_is_saved(
     step = Step(Remedy.ROUTER, DEATH)
     changes = iter([Change(Ladder(steps=(step,)))])
     reports: list[LadderReport] = []
-    monkeypatch.setattr(remedies, "decide_change", lambda snapshot: next(changes, None))
+    monkeypatch.setattr(routing, "decide_change", lambda snapshot: next(changes, None))
     monkeypatch.setattr(lab.groups.registrar, "publish_ladder", reports.append, raising=False)
     blocker = tmp_path / "state" / LADDER_FILE
     blocker.mkdir(parents=True)
     snapshot = replace(lab.node_state.create_snapshot(0.0), components={"router": view("router")}, groups={})
-    ladder = remedies.Remedies(lab.groups)
+    ladder = routing.Remedies(lab.groups)
 
     def publish() -> Step | None:
         ladder.follow_test(snapshot)

@@ -8,7 +8,7 @@ from tests.node.revisions.two_revisions import TwoRevisions, load
 from yrnode.api.config_status import build_config_status
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.incident import NodeHealth
-from yrnode.node.revisions import replaced_mounts
+from yrnode.node.revisions import validation
 from yrnode.policy.revisions.report import build_revision_report
 
 
@@ -25,9 +25,9 @@ from yrnode.policy.revisions.report import build_revision_report
 )
 def test_only_a_path_of_the_cluster_file_counts(monkeypatch, tmp_path, path, mark, is_listed):
     (tmp_path / "table").write_text(f"9 1 8:1 {path}{mark} {path} ro - ext4 /dev/a rw\n")
-    monkeypatch.setattr(replaced_mounts, "MOUNT_TABLE", tmp_path / "table")
+    monkeypatch.setattr(validation, "MOUNT_TABLE", tmp_path / "table")
     cluster = load(1, {"env_from": ["/opt/key.sh"], "groups.blue.args.chat-template": "/templates/a.jinja"}).cluster
-    assert replaced_mounts.list_replaced_mounts(cluster) == ([path] if is_listed else [])
+    assert validation.list_replaced_mounts(cluster) == ([path] if is_listed else [])
 
 
 def test_the_status_and_the_rollout_name_the_other_nodes():

@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from yrnode.config.cluster import Cluster
 from yrnode.config.load import read_text
 from yrnode.config.replacements import exchange_roles, list_distinct_nodes
 from yrnode.model.blockers import name_flag_check
@@ -27,10 +29,10 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
-from yrnode.node.revisions.replaced_mounts import list_replaced_mounts
 from yrnode.policy.components.cached_blocks import list_block_rollbacks
 from yrnode.policy.revisions.changed_weights import list_examined_groups
 from yrnode.policy.revisions.current import choose_current
+from yrnode.process import paths as process_paths
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
 from yrnode.programs.registry import PROGRAMS
@@ -46,6 +48,7 @@ RETRY_DELAY_S = 5.0
 FILE_TIMEOUT_S = 1.0
 
 log = logging.getLogger("yrnode.node")
+MOUNT_TABLE = "/proc/self/mountinfo"
 
 
 def list_proven_services(revisions: RevisionView, revision: str) -> list[str]:
@@ -292,3 +295,17 @@ def _list_change_times(model: Path) -> Iterator[float]:
             yield path.lstat().st_ctime
             if path.is_relative_to(model):
                 yield path.stat().st_ctime
+
+
+def list_replaced_mounts(cluster: Cluster) -> list[str]:
+    """Return the mounted files that the host has replaced, while this container still has the old ones.
+
+    Only those count that the cluster file names outside `deploy`. The command `yrnode` compares the contents, but
+    only on its own host. The other nodes publish what the kernel shows.
+    """
+    mounts = process_paths.read_text(MOUNT_TABLE).splitlines()
+    deleted = process_paths.parse_mounts("\n".join(line for line in mounts if "//deleted " in line))
+    if not deleted:
+        return []
+    values = cluster.model_dump_json(exclude={"deploy"})
+    return sorted(path for path in deleted if re.search(rf"(?<![\w.-]){re.escape(path)}(?![\w.-])", values))

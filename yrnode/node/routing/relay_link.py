@@ -11,21 +11,22 @@ from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import RelayUsage, sum_relay_counts
 from yrnode.node.problems import report_problems
-from yrnode.node.routing.access_log_link import build_log_settings, record_dropped_lines
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
 from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
-from yrnode.relay.protocol.messages import RelayClusterState, RelayLimit, RelayReport
+from yrnode.relay.protocol.messages import AccessLogSettings, RelayClusterState, RelayLimit, RelayReport
 from yrnode.relay.protocol.record import RequestRecord
 from yrnode.relay.protocol.sample import RecordSample
 from yrnode.relay.protocol.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
+from yrnode.util.failure_counts import DROPS
 
 MAX_PUBLISHED = 16
 OVERLOAD = Cause(
@@ -166,3 +167,23 @@ def _select_latest(reports: Sequence[RelayReport], known: Sequence[RelayReport])
 def _explain(request: DeadlyRequest, component: str) -> Cause:
     detail = f"it has crashed the engine repeatedly, last in {request.incident or 'an incident'}"
     return Cause(Reason.DEADLY_REQUEST, f"refuses request {request}", detail, component)
+
+
+def build_log_settings(cluster: Cluster, snapshot: Snapshot) -> AccessLogSettings:
+    directory = snapshot.components[get_entrance(snapshot)].spec.access_log_dir
+    if cluster.router is None or directory is None:
+        return AccessLogSettings(directory="", max_bytes=0)
+    return AccessLogSettings(directory=str(directory), max_bytes=cluster.router.access_log_size)
+
+
+def record_dropped_lines(state: NodeState, reports: Sequence[RelayReport]) -> None:
+    """Record the lines that the relay has dropped.
+
+    Only those that the disk has not taken are a problem, because an operator cannot fix a flood.
+    """
+    drops = [report["dropped_lines"] for report in reports if "dropped_lines" in report]
+    counts = {"flood": sum(each["flood"] for each in drops), "disk": sum(each["disk"] for each in drops)}
+    new_lines = counts["disk"] - state.dropped_access_lines.get("disk", counts["disk"])
+    if new_lines > 0:
+        DROPS.add("lines of the access log", max(each["error"] for each in drops), new_lines)
+    state.dropped_access_lines = counts if drops else {}

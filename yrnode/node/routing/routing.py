@@ -9,27 +9,63 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from concurrent.futures import Future
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.layout import ROUTER
+from yrnode.model.remedy import LadderReport
 from yrnode.model.routing import Backend
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.routing.draining import Draining
-from yrnode.node.routing.remedies import Remedies
 from yrnode.node.routing.replica_probes import ReplicaProbes
 from yrnode.node.routing.router_access import RouterAccess, list_live_clients
 from yrnode.node.routing.router_reconciler import RouterReconciler
 from yrnode.node.routing.shared_address import SharedAddress
 from yrnode.policy.components.routers import get_entrance
+from yrnode.policy.routing.ladder import decide_change
+from yrnode.policy.routing.route import list_answering_groups
 from yrnode.programs.router.router_api import RouterClient, RouterError, RouterUnreachable
 
 log = logging.getLogger("yrnode.node")
 
 DEREGISTRATION_TIMEOUT_S = 2.0
 """The longest that the stop of a rank is delayed by the router."""
+REMEDY_TARGET = "service"
+"""The target of the events about remedies."""
+
+
+class Remedies:
+    """Keeps the state of the ladder of remedies (`policy/routing/ladder.py`), and publishes this node's part."""
+
+    def __init__(self, groups: GroupCoordinator) -> None:
+        self._groups = groups
+        self._node_state = groups.node_state
+        self._save: Future[None] | None = None
+
+    def follow_test(self, snapshot: Snapshot) -> None:
+        """Take the next step of the ladder if one is due, and publish it once it is saved.
+
+        Each reconcile calls this.
+        """
+        state = self._node_state
+        if change := decide_change(snapshot):
+            state.ladder = change.ladder
+            self._start_save()
+            if change.event is not None:
+                self._groups.events.emit(REMEDY_TARGET, *change.event)
+        # A step that is not saved could be repeated by the next daemon.
+        is_saved = self._save is None or (self._save.done() and self._save.exception() is None)
+        steps = state.ladder.steps if ROUTER in snapshot.components and is_saved else ()
+        report = LadderReport(list_answering_groups(snapshot), steps[-1] if steps else None)
+        self._groups.registrar.publish_ladder(report)
+
+    def _start_save(self) -> None:
+        self._save = self._groups.persisted_state.save_ladder(self._node_state.ladder)
+        problem = "cannot save the state of the remedies: {}; retrying"
+        self._groups.follow_save(REMEDY_TARGET, self._save, problem, self._start_save)
 
 
 class Routing:
