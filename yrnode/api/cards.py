@@ -43,7 +43,7 @@ T = TypeVar("T")
 Finding = TypeVar("Finding", "OpenIncidentJson", "ProblemJson")
 
 MAX_OF_ONE_KIND = 3
-"""Of more incidents, problems or notices of one kind, a text shows only the first one in full."""
+"""If more incidents, problems or notices are of one kind, a text shows only the first one in full."""
 _SPARE_NOTICES = ("not-replaced", "replacement-due", "spare-unavailable", "replaced")
 _FAILURE_NOTICES = (
     *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "router-breaker"),

@@ -98,9 +98,9 @@ NOTICES = {
     "open-external-etcd": (f"{_OPEN_ETCD}; let it require one and name it in etcd.tls, or {ACCEPTANCE}",),
     "open-entry": (f"{OPEN_ENTRY}; {CLOSING}",),
 }
-"""By kind, the most urgent one first: the text, then the commands."""
+"""The text and then the commands for each kind of notice, the most urgent kind first."""
 _ONLY_ON_NODES = ("unapplied", "unused", "router-breaker")
-"""Their commands do harm on any other node, or show another file."""
+"""The notices whose commands do harm on any other node, or show another file."""
 
 
 def list_config_notices(

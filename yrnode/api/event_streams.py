@@ -24,7 +24,7 @@ from yrnode.telemetry.events import EventLog
 MAX_STREAMS = 64
 """Open streams, and requests that wait for an event. Each needs a connection and a task."""
 MAX_STREAMS_PER_CLIENT = 16
-"""So that one client cannot block the page for all others."""
+"""The limit keeps one client from blocking the page for all others."""
 
 HEARTBEAT_S = 15.0
 SEND_TIMEOUT_S = 30.0

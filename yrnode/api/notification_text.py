@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from yrnode.interface.status import ClusterStatusJson
 
 MAX_LINE_LENGTH = 400
-"""So that one line of a log leaves room for the advice."""
+"""The limit keeps one line of a log from crowding out the advice."""
 
 
 def write_notification_text(notification: Notification, snapshot: Snapshot, language: str) -> str:

@@ -13,7 +13,7 @@ MAX_EVENT_WAIT_S = 60.0
 """Upper bound of `/events?wait=`."""
 MAX_BODY_BYTES = 64 * 1024
 MAX_DIGITS = 18
-"""Of a number in a request."""
+"""The length limit of a number in a request."""
 CONTROL_VERBS = ("start", "stop", "restart", "pause", "resume", "fence")
 DRILLS = ("kill", "freeze", "hang", "spin", "etcd-down", "etcd-empty", "daemon-kill")
 """Faults that `drill` can inject. `spin` needs the fake vLLM. `daemon-kill` only emits the event."""

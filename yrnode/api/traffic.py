@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Reports = Mapping[str, NodeTraffic | str]
-"""By node: its report, or why there is none."""
+"""Each node's report, or why there is none."""
 
 
 def list_later_groups(cluster: Cluster, name: str) -> tuple[str, ...]:

@@ -65,7 +65,7 @@ class Interval(Extensible):
 
 
 Timeline = tuple[Interval, ...]
-"""In order, without overlaps. There is a gap where no daemon has recorded."""
+"""Intervals in order, without overlaps. There is a gap where no daemon has recorded."""
 
 
 @dataclass(frozen=True)

@@ -55,9 +55,9 @@ PROTECTIVE = {
     "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
     "writable programs": "every user can change a program that root runs",
 }
-"""These protect data or security, so they always block."""
+"""The checks that protect data or security, and so always block."""
 FROM_DOCUMENTS = ("CANN", "driver", "CANN's variables", "NPU addresses", "NPU links", "transformers")
-"""These only warn. `warn_only` accepts them, without an effect."""
+"""The checks that only warn. `warn_only` accepts them, without an effect."""
 
 
 def list_reducible_names(groups: Collection[str], services: Collection[str]) -> list[str]:

@@ -19,7 +19,7 @@ class BlockKind(Extensible):
     name: Name = ""
     """The beginning of their keys. Empty if it is not known, so it may be any name."""
     digest: Name = ""
-    """Of the settings that determine their content."""
+    """The digest of the settings that determine the blocks' content."""
     cache_generation: Count = 0
     """The last generation of the cache that may have them. 0 if they are in another store, such as Mooncake's."""
     since: WallTime = 0.0

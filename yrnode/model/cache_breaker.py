@@ -18,18 +18,19 @@ class CallCounts:
     missed: int = 0
     """Found a block evicted, or no room for one. A healthy cache that is full has these too."""
     skipped: int = 0
-    """Not made, because the breaker was open or the step was computed on a failed load."""
+    """The calls that were not made, because the breaker was open or the step was computed on a failed load."""
 
 
 @dataclass(frozen=True)
 class BreakerReport:
     calls: Mapping[str, CallCounts] = field(default_factory=dict)
-    """By each of `OPERATIONS`."""
+    """The counts for each of `OPERATIONS`."""
     is_open: bool = False
     """Whether the rank now serves without the cache."""
     openings: int = 0
     last_error: str = ""
-    """Of the latest failed call or probe, or why the breaker stays open until a restart. It is not redacted."""
+    """The error of the latest failed call or probe, or why the breaker stays open until a restart. It is not
+    redacted."""
     defect: str = ""
     """Why the plug-in, although vLLM has loaded it, cannot protect this rank."""
     hides_failed_loads: bool = False

@@ -27,7 +27,10 @@ class EtcdParams(TypedDict):
 
 
 class QuorumParams(TypedDict):
-    """Apart from `EtcdParams`, so that a change of the members replaces no other check."""
+    """The parameters of the check of etcd's quorum.
+
+    They are apart from `EtcdParams`, so that a change of the members replaces no other check.
+    """
 
     peer: str  # this member's peer URL
     others: Mapping[str, str]  # peer URLs by node

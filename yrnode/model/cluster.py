@@ -75,7 +75,7 @@ class OperatorRequest(Extensible):
     restart: RestartRequest | None = None
     rollout: RolloutRequest | None = None
     command: OperatorCommand | None = None
-    """Only of a stop or a drain."""
+    """The command that has made the request, if that is a stop or a drain."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "requested_by", "reason")

@@ -26,7 +26,7 @@ class NoLaterRequest:
 
 @dataclass(frozen=True)
 class SameData:
-    """etcd was neither emptied nor replaced."""
+    """Requires that etcd was neither emptied nor replaced."""
 
     etcd_data_id: str
 

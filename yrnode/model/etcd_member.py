@@ -11,7 +11,7 @@ from yrnode.model.formats import Extensible
 from yrnode.model.limits import Id, Name
 
 PeerUrls = Mapping[str, str]
-"""By node of `etcd.nodes`."""
+"""The peer URL of each node of `etcd.nodes`."""
 
 
 class EtcdDataState(str, Enum):
@@ -144,7 +144,7 @@ class EtcdSearch:
     """What this node has found at etcd's port on the other nodes."""
 
     lost_members: tuple[str, ...] = ()
-    """Their machines do not answer, and the other members have no quorum."""
+    """The members whose machines do not respond, while the other members have no quorum."""
     successor: str = ""
     """A node with an etcd that has a later `revision` than this node, or the same one and more `replacements`."""
     revision: str = ""

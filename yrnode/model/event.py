@@ -172,7 +172,7 @@ RECORD_EVENTS = {
     GroupState.RUNNING: EventType.GROUP_STARTING,
     GroupState.FAILED: EventType.GROUP_FAILED,
 }
-"""By the state of a new group record, which may come from another node."""
+"""The event for each state of a new group record, which may come from another node."""
 
 
 @dataclass(frozen=True)

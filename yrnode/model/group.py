@@ -50,9 +50,9 @@ class GroupRecord(Extensible):
     rpc_port: Port | None = None
     """The data-parallel port of this generation, if the cluster file has none."""
     etcd_data_id: Name = ""
-    """As of the start."""
+    """The ID of etcd's data at the start of the cache."""
     etcd_nodes: tuple[Name, ...] = ()
-    """Of the cache: `etcd.nodes` at its last start. 0.1.0 leaves it empty."""
+    """`etcd.nodes` at the last start, in the record of the cache. 0.1.0 leaves it empty."""
     replacements: Count = 0
     """How many replacements of nodes there had been at the last start."""
     nodes: tuple[Name, ...] = ()
@@ -65,9 +65,9 @@ class GroupRecord(Extensible):
     began_at: NodeTime | None = None
     """The beginning of the generation."""
     incident: Incident | None = None
-    """Until the group serves again."""
+    """The open incident, which stays until the group serves again."""
     recovery: EngineRecovery = field(default_factory=EngineRecovery)
-    """Of a running generation inside its engines."""
+    """The recovery of a running generation inside its engines."""
     started_as: Name = ""
     """The lowest version of yrnode on its nodes at its start, whose commands all ranks get. 0.1.0 leaves it empty."""
     left_blocks: tuple[BlockKind, ...] = ()

@@ -143,19 +143,19 @@ class NodeHealth:
     revisions: RevisionReport = field(default_factory=RevisionReport)
     holds_router_address: bool = False
     unreachable_replicas: tuple[Name, ...] = ()
-    """Those that fail this node's probes. One that its router still has is named only if the failure lasts."""
+    """The replicas that fail this node's probes. One that its router still has is named only if the failure lasts."""
     lost_machines: tuple[IncidentSummary, ...] = ()
-    """Only one node publishes them."""
+    """The incidents of lost machines, which only one node publishes."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()
     shutting_down: bool = False
     groups_without_breaker: tuple[Name, ...] = ()
-    """Those whose ranks on this node use the workers without a circuit breaker."""
+    """The groups whose ranks on this node use the workers without a circuit breaker."""
     groups_hiding_failed_loads: tuple[Name, ...] = ()
-    """Those whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
+    """The groups whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
     rejecting_settings: tuple[RejectingSettings, ...] = ()
-    """Those that its relay has met."""
+    """The settings for which replicas have rejected requests of this node's relay."""
     faults: NodeFaults | None = None
-    """None before 0.6.0, so read it with `read_faults`."""
+    """The faults that decisions read. It is None before 0.6.0, so read it with `read_faults`."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from yrnode.model.blocks import BlockKind
 
 ROUTER = "router"
 RELAY = "relay"
-"""In front of the router, and a part of its rollouts."""
+"""The relay runs in front of the router, and is a part of its rollouts."""
 ETCD_COMPONENT = "etcd"
 CACHE_GROUP = "cache"
 """The group of all datasystem workers, which share one hash ring in etcd."""
@@ -70,7 +70,7 @@ class GroupLayout:
     served_names: frozenset[str] = frozenset()
     """The models that requests can name."""
     start_timeout_s: float = 0.0
-    """Of its ranks."""
+    """The start timeout of its ranks."""
     transfer_format: BlockFormat = field(default_factory=dict)
     """Only with peers: the settings that determine the blocks that it exchanges with them."""
     hash_seed: str = "0"
@@ -109,7 +109,10 @@ def find_cache(layouts: Mapping[str, GroupLayout]) -> str:
 
 @dataclass(frozen=True)
 class RouterLayout:
-    """All are empty if the cluster has no router. `groups`: all behind it. A request needs one of each pool."""
+    """The router's nodes, and the groups behind it.
+
+    All fields are empty if the cluster has no router. A request needs one group of each pool.
+    """
 
     nodes: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()

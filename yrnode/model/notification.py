@@ -11,7 +11,10 @@ from yrnode.model.limits import Delay, Name, Text, WallTime
 
 @dataclass(frozen=True)
 class Situation:
-    """Each change of it is one message. `state`: of the headline. `actions`: what needs an operator, sorted."""
+    """What notifications are about.
+
+    Each change of it is one message. `state`: that of the headline. `actions`: what needs an operator, sorted.
+    """
 
     state: Name = "serving"
     actions: tuple[Text, ...] = ()
@@ -53,7 +56,10 @@ class SenderTerm:
 
 @dataclass(frozen=True)
 class DeliveryLog(Extensible):
-    """Every sender has a copy. `deliveries`: by receiver. `has_served`: the first start of the cluster is over."""
+    """Which notifications were sent.
+
+    Every sender has a copy. `deliveries`: by receiver. `has_served`: the first start of the cluster is over.
+    """
 
     deliveries: Mapping[Name, Delivery] = field(default_factory=dict)
     term: SenderTerm = field(default_factory=SenderTerm)
@@ -81,7 +87,10 @@ class SenderReport:
 
 @dataclass(frozen=True)
 class SenderContact:
-    """Another sender. `at`: monotonic seconds of its last report, or of the beginning of the wait for one."""
+    """The last contact with another sender.
+
+    `at`: monotonic seconds of its last report, or of the beginning of the wait for one.
+    """
 
     at: float
     report: SenderReport | None = None

@@ -57,14 +57,14 @@ class RenderedRevision:
     """The one that stores the first revision is first."""
     layouts: Mapping[str, GroupLayout]
     digests: Mapping[str, str]
-    """By target. They are equal in two revisions if its processes are."""
+    """A digest of each target. It is equal in two revisions if the target's processes are."""
     router: RouterLayout = field(default_factory=RouterLayout)
     changes: Mapping[str, tuple[ConfigChange, ...]] = field(default_factory=dict)
-    """By target, from this revision to the current one."""
+    """The changes of each target from this revision to the current one."""
     targets: Mapping[str, RolloutTarget] = field(default_factory=dict)
     settings: RestartSettings = RestartSettings()
     etcd_nodes: tuple[str, ...] = ()
-    """As this revision has them. Those of the current one apply to all."""
+    """`etcd.nodes` as this revision has it. The value in the current one applies to all."""
     is_etcd_open: bool = False
     """Every host in the network can write to etcd, and the file does not state that this is intended."""
     is_entry_open: bool = False
@@ -78,7 +78,7 @@ class RenderedRevision:
     """Why the targets that use the scripts of `env_from` cannot start from it here."""
     spares: SpareSettings = field(default_factory=SpareSettings)
     replacements: tuple[Replacement, ...] = ()
-    """Those that apply to it. All other fields have their result."""
+    """The replacements that apply to this revision. All other fields have their result."""
     image: str = ""
     """The image of the nodes' containers, if the file names one."""
 
@@ -112,7 +112,7 @@ class RevisionView:
     installed: Mapping[str, str] = field(default_factory=dict)
     """By target: the revision that its components here have."""
     rollouts: Mapping[str, RolloutState] = field(default_factory=dict)
-    """By target that is no group. Those of groups are in their records."""
+    """The state of each target that is not a group. Those of groups are in their records."""
     check: RevisionCheck = field(default_factory=RevisionCheck)
     has_unapplied_file: bool = False
     has_outdated_file: bool = False
@@ -122,7 +122,7 @@ class RevisionView:
     check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
     """By component and check: the limits that act."""
     replacements: Replacements = field(default_factory=Replacements)
-    """Those with which the revisions are rendered."""
+    """The replacements with which the revisions are rendered."""
     own_image: str = ""
     """The image of this node's container, if `yrnode deploy` has created that."""
     own_image_id: str = ""

@@ -22,7 +22,7 @@ class Roles:
     groups: Mapping[str, tuple[str, ...]]
     services: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     groups_without_breaker: tuple[str, ...] = ()
-    """They use the cache workers without a circuit breaker."""
+    """The groups that use the cache workers without a circuit breaker."""
 
 
 @dataclass(frozen=True)

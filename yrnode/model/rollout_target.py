@@ -58,7 +58,7 @@ class TargetStatus:
 
     name: str
     node: str = ""
-    """For a target that changes node by node."""
+    """The node, if the target changes node by node."""
     tier: Tier
     rollout: RolloutState
     progress: RolloutProgress

@@ -78,14 +78,14 @@ class ComponentView:
     cause: Cause | None = None
     instance: str = ""
     generation: int = 0
-    """Of its group, for a rank."""
+    """The generation of its group, if it is a rank."""
     group_generation: int = 0
     """For a worker: the generation of the cache group that it was started for."""
     pid: int | None = None
     started_ticks: int = 0
     """Clock ticks since boot."""
     deadline: float | None = None
-    """Of the start timeout or of a backoff."""
+    """When the start timeout or the backoff ends."""
     exit_cause: Cause | None = None
     """Why its process exited or could not be launched."""
     exited_at: float | None = None
@@ -103,7 +103,7 @@ class ComponentView:
     checks: Mapping[str, CheckHistory] = field(default_factory=dict)
     features: Mapping[Feature, FeatureEvidence] = field(default_factory=dict)
     breaker: BreakerReport | None = None
-    """Of a rank that has or should have a circuit breaker. If it has none, the report has a defect."""
+    """The report of a rank that has or should have a circuit breaker. If it has none, the report has a defect."""
     key_defect: str = ""
     """Why the keys of a rank with the cache plug-in do not identify its model, with the remedy."""
     last_failure: Failure | None = None
@@ -116,7 +116,7 @@ class ComponentView:
     has_earlier_command: bool = False
     """An earlier yrnode has started it with another command. For a rank, its group's record shows that instead."""
     last_fault: FaultReport | None = None
-    """Of the last instance that was stopped."""
+    """The fault of the last instance that was stopped."""
     longest_start_s: float = 0.0
     """The longest limit at which a start was still working. For a rank, its group's record counts instead."""
 
@@ -175,10 +175,10 @@ class GroupView:
     """Components of this node."""
     kind: GroupKind = GroupKind.SERVING
     nodes: tuple[str, ...] = ()
-    """Of the record's revision, in rank order."""
+    """The nodes in the record's revision, in rank order."""
     config_digest: str = ""
     coupled_groups: tuple[str, ...] = ()
-    """They restart together with this one."""
+    """The groups that restart together with this one."""
     record_read_at: float = 0.0
     started_generation: int = 0
     """The last one that this node has started. Saved."""
@@ -189,14 +189,14 @@ class GroupView:
     write_pending: bool = False
     """A transaction of this node is in progress."""
     ready_since: float | None = None
-    """Since then, all members on all nodes have been ready for the record's generation."""
+    """Since when all members on all nodes have been ready for the record's generation."""
     should_run: bool = True
     stop_cause: Cause | None = None
     restart_request: Cause | None = None
     ended: tuple[FaultReport, ...] = ()
     """The faults that this node has observed in the last generation. Saved."""
     stop_duration_s: float | None = None
-    """From the fault of a rank to the start of this generation, if it had no backoff."""
+    """The time from the fault of a rank to the start of this generation, if it had no backoff."""
     recovery_changed_at: float = 0.0
     """When a recovery inside the engines last began or ended."""
     starting_since: Mapping[str, float] = field(default_factory=dict)
@@ -371,7 +371,7 @@ class NodeView:
     last_ready_at: Mapping[str, float] = field(default_factory=dict)
     """By group: when one of its nodes last reported that it has become ready."""
     start_commands: Mapping[str, str] = field(default_factory=dict)
-    """By node: that of its last registration, which expires when the command is needed. Only shown."""
+    """Each node's start command from its last registration, which expires when the command is needed. Only shown."""
     cluster_synced: bool = False
     """The cluster state is complete and up to date, and this node's lease is valid."""
     synced_at: float = 0.0
@@ -389,7 +389,7 @@ class NodeView:
     network_failed_at: float | None = None
     """When a node last did not answer that was not lost yet."""
     router_connections: Mapping[str, Connection] = field(default_factory=dict)
-    """By node of a router. Only probed while that node does not report."""
+    """The result of probing each router's node, which is done only while that node does not report."""
     routers_lost_at: float | None = None
     """Without etcd: since when no router has answered, although another node does."""
 
@@ -417,7 +417,7 @@ class NodeView:
     """Checks of the host, such as free disk space."""
     # `report_problems`
     problems: Mapping[str, Mapping[str, NodeProblem]] = field(default_factory=dict)
-    """By source and subject. Only shown."""
+    """The problems by source and subject. They are only shown."""
     # TrafficWatch
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
     """The last readings, oldest first: their time, and the count of each group that was known. Only shown."""
@@ -436,7 +436,7 @@ class NodeView:
     is_overloaded: bool = False
     """Requests wait in this node's relay, because the ranks have no room."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()
-    """Those that this node's relay has found."""
+    """The poison requests that this node's relay has found."""
     # ReplicaWatch
     avoided_replicas: frozenset[str] = frozenset()
     """The groups and ranks to which this node's relay should prefer others."""
@@ -452,10 +452,10 @@ class NodeView:
     """By path: the device of each directory whose disk has the problem `disk-full`."""
     # EngineMonitor
     engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
-    """By group, if vLLM runs with fault tolerance."""
+    """The last poll of each group whose vLLM runs with fault tolerance."""
     # Routing
     router: RouterStatus | None = None
-    """Only on the router's node."""
+    """The router's status, which only its own node has."""
     # SharedAddress
     holds_router_address: bool = False
     # RouterReconciler, and `restore_node`
@@ -463,7 +463,7 @@ class NodeView:
     """The URLs that the router should have, as last known. Saved."""
     # RouterReconciler
     relay_backends: tuple[Backend, ...] | None = None
-    """Those to which this node's relay may send new requests. None until this daemon can know them."""
+    """The backends to which this node's relay may send new requests. None until this daemon can know them."""
     # ReplicaProbes
     replica_failures: tuple[ReplicaFailure, ...] = ()
     # Remedies, and `restore_node`
@@ -474,7 +474,7 @@ class NodeView:
     """Set while this node finishes its requests before it stops."""
     # Standbys
     standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
-    """By rank."""
+    """The standby of each rank."""
     # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""
@@ -485,7 +485,7 @@ class NodeView:
     """By group, if it has served on this node with its present settings. Only shown."""
     # ReadAhead
     weights: Mapping[str, WeightStatus] = field(default_factory=dict)
-    """By group. Only shown."""
+    """The weights of each group. They are only shown."""
     # Notifier
     notify: NotifyStatus = field(default_factory=NotifyStatus)
     """Only shown."""
@@ -500,7 +500,7 @@ class NodeView:
     component_incidents: Mapping[str, Incident] = field(default_factory=dict)
     """The open ones of this node, by component."""
     lost_machines: Mapping[str, IncidentSummary] = field(default_factory=dict)
-    """By node, until its roles serve again."""
+    """The incident of each lost node, until its roles serve again."""
     converted_times: Mapping[NodeTime, float] = field(default_factory=dict)
     """The beginnings of open incidents. They are converted once, so that setting a clock changes no duration."""
     unrouted_since: Mapping[str, float] = field(default_factory=dict)
@@ -508,7 +508,7 @@ class NodeView:
     unreachable_since: Mapping[str, float] = field(default_factory=dict)
     """By replica: since when it has failed this node's probes although it is ready."""
     repetitions: Mapping[str, Repetition] = field(default_factory=dict)
-    """By incident, oldest first. Only shown."""
+    """What each incident has in common with earlier ones, oldest first. It is only shown."""
 
     def find_problems(self, reason: Reason) -> dict[str, NodeProblem]:
         """Return those of one kind, by subject."""

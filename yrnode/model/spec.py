@@ -151,7 +151,7 @@ class ComponentSpec:
     standby: bool = False
     start_timeout_s: float = 60.0
     start_timeout_key: str = ""
-    """In the cluster file, if it has one."""
+    """The key of the start timeout in the cluster file, if it has one."""
     stop_grace_s: float = 10.0
     checks: tuple[CheckSpec, ...] = ()
     required_ports: tuple[RequiredPort, ...] = ()
@@ -179,7 +179,7 @@ class ComponentSpec:
     program_choices: tuple[str, ...] = ()
     """For etcd, if it is searched by its name: the programs among which each start chooses."""
     stack_dir: Path | None = None
-    """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
+    """The directory for a rank's stack dumps. None if the cluster file has its own setting for them."""
     resumption: Mapping[str, str] = field(default_factory=dict)
     """For a rank behind a relay: the settings of the part that runs inside vLLM."""
     hands_off: bool = False

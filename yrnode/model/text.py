@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 MAX_NAMES = 8
-"""Of more names, only the first ones and a count are shown. The JSON has them all."""
+"""A longer list shows only its first names and a count. The JSON has them all."""
 WARNING_MARK = "warning: "
 QUESTION_END = "[y/N] "
 """A command that is forwarded, also by another version, gets the terminal's input only after this."""

@@ -11,10 +11,10 @@ MAX_GAP_S = 15.0
 """A busy node may miss a reading, and a queue may be empty for a moment."""
 WINDOW_S = 60.0
 STEP_S = 30.0
-"""Of the history."""
+"""The length of one step of the history."""
 STEPS = 120
 FAILED_REQUESTS = 10
-"""So many errors are shown, and as many rejected requests."""
+"""How many errors are shown, and how many rejected requests."""
 
 
 @dataclass(frozen=True)

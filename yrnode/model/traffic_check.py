@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 PROOF_REQUESTS = 3
-"""So many different requests with one error prove a fault."""
+"""How many different requests with one error prove a fault."""
 
 
 class TrafficCheck(str, Enum):

@@ -11,7 +11,7 @@ from yrnode.model.secrets import REDACTED
 WEBHOOK_URL = re.compile(
     r"(/open-apis/bot/v2/hook/|/robot/send\?access_token=|/webhook/send\?key=|hooks\.slack\.com/\w+/)[\w/-]{8,}"
 )
-"""Of the known chat providers. The group is the part before the secret."""
+"""Matches the URLs of the known chat providers. The group is the part before the secret."""
 
 
 def redact_notify(data: Any, key: str = "notify", found: dict[str, str] | None = None) -> Any:

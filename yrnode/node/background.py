@@ -137,7 +137,7 @@ def count_failure(previous: NodeProblem | None, name: str, error: str, now: floa
 
 
 TASKS: ContextVar[BackgroundTasks] = ContextVar("tasks")
-"""Those of the running daemon. Everything that it starts inherits them."""
+"""The tasks of the running daemon. Everything that it starts inherits them."""
 
 
 def install_tasks(tasks: BackgroundTasks) -> None:

@@ -30,7 +30,7 @@ from yrnode.util.timing import run_with_timeout
 NO_CERTIFICATES = "other nodes are reached only with the certificates of etcd.tls"
 NOT_REPORTING = "yrnode does not report there"
 TIMEOUT_S = 1.5
-"""For all nodes together, because `yrnode status` waits for them."""
+"""The timeout for all nodes together, because `yrnode status` waits for them."""
 EVIDENCE_TIMEOUT_S = 5.0
 NODES_AT_ONCE = 32
 MIN_PERIOD_S = 4.0

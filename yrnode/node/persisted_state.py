@@ -48,7 +48,7 @@ class _SavedGroup(Extensible):
 
 @dataclass(frozen=True)
 class _SavedEtcdData(Extensible):
-    """See `policy.cluster.cluster_sync.KnownEtcdData`."""
+    """The saved form of `policy.cluster.cluster_sync.KnownEtcdData`."""
 
     etcd_data_id: Name = ""
     restoring: bool = False

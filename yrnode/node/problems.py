@@ -13,7 +13,7 @@ from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
 FoundProblems = Mapping[str, Cause | NodeProblem]
-"""By subject. A plain cause begins now, and blocks nothing."""
+"""Problems by their subject. A plain cause begins now, and blocks nothing."""
 
 
 def report_problems(state: NodeState, events: EventLog | None, source: str, found: FoundProblems) -> None:

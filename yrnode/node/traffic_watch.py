@@ -25,7 +25,7 @@ UNEVEN_S = WINDOW_S
 """A difference must last this long, because the rates of a replica that has just joined cover a shorter time."""
 
 Reports = Mapping[str, Mapping[str, Traffic]]
-"""By node and group."""
+"""The traffic by node and group."""
 
 
 @derive_once

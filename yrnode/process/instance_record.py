@@ -44,7 +44,7 @@ class InstanceRecord(Extensible):
     instance: str
     generation: int
     mark: str
-    """For this, `state_dir` and `token`, see `instance_token`."""
+    """`instance_token` explains this field, `state_dir` and `token`."""
     state_dir: str
     boot_id: str
     started_ticks: int
@@ -66,9 +66,9 @@ class InstanceRecord(Extensible):
     log_file: tuple[int, int] | None = None
     """Device and inode of the file that it writes to."""
     digests: dict[str, str] = field(default_factory=dict)
-    """For a standby: of the settings that it was started with."""
+    """The digests of the settings that a standby was started with."""
     version: str = ""
-    """Of the yrnode that launched it. Versions before 0.4.0 have not recorded it."""
+    """The version of the yrnode that launched it. Versions before 0.4.0 have not recorded it."""
 
     @property
     def marks(self) -> InstanceMarks:

@@ -43,13 +43,16 @@ _MARK_BYTES = 1000
 
 
 class Standby:
-    """Except for `hand_over`, the caller holds `lock`. `record` is None while there is no process."""
+    """Starts, observes and hands over the standby process of one rank.
+
+    Except for `hand_over`, the caller holds `lock`. `record` is None while there is no process.
+    """
 
     def __init__(self, rank: ComponentSpec, owner: InstanceOwner) -> None:
         self.lock = threading.Lock()
         self.record: InstanceRecord | None = None
         self.failed_output: list[str] = []
-        """Of the last process, if it has exited before it was ready."""
+        """The output of the last process, if it has exited before it was ready."""
         self._rank = rank.name
         self._spec = _derive_spec(rank)
         self._owner = owner

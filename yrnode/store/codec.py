@@ -20,11 +20,11 @@ from yrnode.util.validity import encode_valid, get_adapter, make_valid
 T = TypeVar("T")
 
 MAX_VALUE_BYTES = 256 * 1024
-"""Of one value in etcd. Apart from revisions, the longest one names all nodes of a cluster."""
+"""The size limit of one value in etcd. Apart from revisions, the longest one names all nodes of a cluster."""
 MAX_REVISION_BYTES = 1400 * 1024
-"""Of a revision, which has the cluster file as a JSON text. etcd accepts requests of 1536 KB."""
+"""The size limit of a revision, which has the cluster file as a JSON text. etcd accepts requests of 1536 KB."""
 MAX_UNKNOWN_BYTES = MAX_VALUE_BYTES // 8
-"""Of the unknown fields in one value. With more, the value that is written back could be too long."""
+"""The size limit of the unknown fields in one value. With more, the value that is written back could be too long."""
 _MARK = f'{{"{FORMAT_KEY}":{FORMAT},'.encode()
 _MAX_ID_LENGTH = 64
 _NOT_STORED = "mod_revision"

@@ -42,7 +42,7 @@ class DatasystemKeys:
         self.topology = topology_root + "topology/"
         # Without a name, the root also contains the topologies of other datasystems that have one.
         self.prefixes = (root, topology_root) if name else tuple(root + table for table in ETCD_TABLES)
-        """Of all keys. A running worker ends itself if they are deleted."""
+        """The prefixes of all keys. A running worker ends itself if they are deleted."""
         self.roots = (root, topology_root) if name else (root,)
         """A role in etcd needs the right to read and write these prefixes."""
 

@@ -28,7 +28,8 @@ class Store:
     def __init__(self, transport: EtcdTransport) -> None:
         self._transport = transport
         self.failures = FailureCounter(ABANDONED_S)
-        """Without those of the status and the alarms, which a user of etcd may have no right to read."""
+        """The failed requests, except for the status and the alarms, which a user of etcd may have no right to
+        read."""
 
     async def _observe(self, request: Awaitable[T]) -> T:
         """Count the result here, because most callers only try again."""

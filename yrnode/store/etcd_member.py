@@ -28,9 +28,9 @@ from yrnode.util.timing import run_with_timeout
 T = TypeVar("T")
 
 NOTICE_KEY = "yrnode-member"
-"""Of the MembershipNotice that yrnode sends on the peer port."""
+"""The key of the MembershipNotice that yrnode sends on the peer port."""
 CLUSTER_KEY = "yrnode-cluster"
-"""Of the name of the yrnode cluster in the same message."""
+"""The key of the yrnode cluster's name in the same message."""
 TIMEOUT_S = 1.0
 CHANGE_TIMEOUT_S = 5.0
 _MAX_REPLY_BYTES = 256 * 1024

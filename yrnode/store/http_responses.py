@@ -12,7 +12,7 @@ from yrnode.store.credentials import ReloadingContext
 
 MAX_ANSWER_BYTES = 1024**2
 MAX_PAGE_BYTES = 16 * 1024**2
-"""For the metrics of a server with many engines. MAX_ANSWER_BYTES is for everything else."""
+"""The limit for the metrics of a server with many engines. MAX_ANSWER_BYTES is for everything else."""
 
 
 def open_session(

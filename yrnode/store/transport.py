@@ -31,7 +31,8 @@ from yrnode.util.timing import run_with_timeout
 T = TypeVar("T")
 
 MAX_MESSAGE_BYTES = 64 * 1024**2
-"""Of a response and of one message of a watch: etcd may put many values of up to 1.5 MiB into one message."""
+"""The size limit of a response, and of one message of a watch. etcd may put many values of up to 1.5 MiB into one
+message."""
 
 _REJECTION_CODES = frozenset((3, 5, 7, 8, 11, 16))
 """gRPC codes of requests that fail again: invalid argument, not found, permission denied, resource exhausted (no

@@ -19,7 +19,7 @@ MAX_WAIT_S = 0.005
 
 
 class SystemdLibrary:
-    """Each `send_` method returns whether it has sent. None sends before `load` has found the package."""
+    """Sends through systemd-python, once `load` has found it. Each `send_` method returns whether it has sent."""
 
     def __init__(self) -> None:
         self._notify: Callable[..., object] | None = None

@@ -61,7 +61,7 @@ class ThreadPool(ThreadPoolExecutor):
 
 
 POOL = ThreadPool()
-"""Also the default executor of the daemon's event loop."""
+"""The shared pool of threads, which is also the default executor of the daemon's event loop."""
 
 
 class Lane:

@@ -89,8 +89,8 @@ class RequestedNode:
         )
         self.draining = Draining(RouterAccess(library, unused), self.groups)  # type: ignore[arg-type]
         self.draining.count_requests = AsyncMock(return_value=0)
-        routing = SimpleNamespace(draining=self.draining)
-        supervisor = SimpleNamespace(node_state=self.node_state, groups=self.groups, routing=routing)
+        routes = SimpleNamespace(draining=self.draining)
+        supervisor = SimpleNamespace(node_state=self.node_state, groups=self.groups, routing=routes)
         identity = DaemonIdentity("n0", "lab", "1", 0.0)
         self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused, unused)
 

@@ -6,14 +6,14 @@ OPTIONS = {
     "--limit": ("--timeout", ("drill",)),
     "--since": ("--after", ("events",)),
 }
-"""With the commands that have the option. `--since` is deprecated only with a number."""
+"""The old options, each with its new name and its commands. `--since` is deprecated only with a number."""
 DRILLS = {"store-down": "etcd-down", "store-empty": "etcd-empty"}
 REQUEST_KEYS = {"why": "reason"}
-"""In the body of `POST /control/REQUEST`."""
+"""The old keys in the body of `POST /control/REQUEST`."""
 
 FILE_KEYS = {("router", "group"): "groups", ("checks", "worker.key"): "worker.registration"}
 IGNORED_FILE_KEYS = {("datasystem", "args", "unix_domain_socket_dir"): "run_dir"}
-"""With the key that the value follows from."""
+"""The keys that are ignored, each with the key that its value follows from."""
 
 COMPONENT_VARIABLES = {
     "YRNODE_HOME": "YRNODE_STATE_DIR",
@@ -34,7 +34,7 @@ FAKE_VLLM = {
 }
 
 CHECKS = {"key": "registration"}
-"""Of the worker."""
+"""The old names of the worker's checks."""
 _CHECK = {
     "verdict": "status",
     "evidence": "detail",

@@ -24,7 +24,7 @@ from yrnode.store.operations import Delete, KeyValue, Listing, Op, Put, absent, 
 log = logging.getLogger("yrnode.migration")
 
 MAX_OPERATIONS = 64
-"""Of one transaction. etcd accepts 128, and 1.5 MB."""
+"""The limit for one transaction. etcd accepts 128 operations, and 1.5 MB."""
 _ID_KEY = "store"
 _REQUESTS = "intents/"
 _FENCES = "fenced/"

@@ -22,7 +22,7 @@ _TYPES = {old: new for new, old in EVENT_TYPES.items()} | {
 }
 """These three have a second meaning, see `_convert_type`."""
 _ETCD_TYPES = ("available", "unavailable", "replaced", "refuses-writes", "takes-writes")
-"""Their target was `store`, which may also be the name of a group."""
+"""The events whose target was `store`, which may also be the name of a group."""
 
 
 def convert_event_log(state_dir: Path) -> dict[Path, list[Event]]:

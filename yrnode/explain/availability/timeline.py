@@ -16,7 +16,7 @@ from yrnode.model.limits import END
 RESOLUTION_S = 1.0
 """Nodes notice a change at slightly different moments. A shorter difference between them is none."""
 MAX_BYTES = 200_000
-"""As JSON, so that a timeline fits into one value of etcd."""
+"""The size limit as JSON, so that a timeline fits into one value of etcd."""
 _INTERVAL_BYTES = 130
 _CAUSE_BYTES = 90
 _get_state = attrgetter("level", "evidence", "is_planned", "cause")

@@ -16,7 +16,7 @@ _HOST_COMMANDS = (
     "yrnode status ",
     "yrnode notify",
 )
-"""They show or change only the node on which they run."""
+"""The commands that show or change only the node on which they run."""
 _SHOW_FILE = "yrnode config show"
 
 

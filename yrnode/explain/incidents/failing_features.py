@@ -80,7 +80,7 @@ def clear_errors(evidence: FeatureEvidence) -> FeatureEvidence:
 
 
 def list_ready_dependencies(rank: ComponentView, snapshot: Snapshot) -> set[tuple[str, str, int]]:
-    """The group, node and generation of the ready workers, and of the ready ranks with which it exchanges blocks."""
+    """Return the group, node and generation of each ready worker, and of the ready ranks it exchanges blocks with."""
     return {
         (group, node, report.generation)
         for group in (CACHE_GROUP, *list_involved_groups(rank.restart_unit, snapshot))

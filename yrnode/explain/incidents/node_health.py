@@ -22,7 +22,7 @@ _ROOT_CAUSES = (
     Reason.NODE_CONFLICT,
     Reason.INTERNAL_ERROR,
 )
-"""They may explain the problems of the components, so they precede them."""
+"""The reasons that may explain the problems of the components, and so precede them."""
 
 
 def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:

@@ -18,7 +18,7 @@ from yrnode.policy.revisions.report import list_target_statuses
 SETTLE_S = 5.0
 """The first signs of a fault differ from its full picture, so a situation counts only after this time."""
 UNCERTAIN_SETTLE_S = 10.0
-"""For missing reports, which an election in etcd and the restart of a daemon also cause."""
+"""How long missing reports must last, because an election in etcd and the restart of a daemon also cause them."""
 MAX_UNSETTLED_S = 12.0
 """A situation that keeps changing counts after this time."""
 DAEMON_START_S = 60.0

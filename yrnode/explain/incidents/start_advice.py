@@ -23,7 +23,7 @@ NOTES = {
     "recompiles": ("this start gets an empty directory for compiled files", "本次启动改用空的编译目录。"),
     "recompiled": ("the attempt with an empty directory for compiled files failed", "改用空编译目录的尝试也已失败。"),
 }
-"""In English and Chinese. They follow the text of the advice."""
+"""The notes that follow the text of the advice, in English and Chinese."""
 REPEATED_REASONS = (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)
 
 

@@ -31,7 +31,7 @@ MIN_TOKENS = 128
 """One block on Ascend. The external cache may not be used for fewer tokens."""
 MIN_HIT_RATE = 0.01
 _CLOCK_TICKS_PER_S = 100.0
-"""On every Linux that yrnode runs on."""
+"""The value is the same on every Linux that yrnode runs on."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ class Timeline:
     first_sign_at: float = 0.0
     pending_phases: tuple[str, ...] = ()
     reached: Mapping[str, float] = field(default_factory=dict)
-    """By phase. Until this restart reaches a phase, it has the time of an earlier one."""
+    """When each phase was reached. Until this restart reaches a phase, it has the time of an earlier one."""
 
     def begin(
         self, subject: str, first_sign_at: float, decided_at: float | None, phases: tuple[str, ...]

@@ -36,9 +36,9 @@ class TrafficHistory:
     keeps_first_tokens: bool = False
     """Whether the steps have them too."""
     _samples: dict[tuple[str, str], deque[TrafficSample]] = field(default_factory=dict)
-    """By group and engine, oldest first."""
+    """The samples of each group and engine, oldest first."""
     _steps: dict[str, dict[int, Flow]] = field(default_factory=dict)
-    """By group and the number of the step, oldest first."""
+    """The counts by group and by the number of the step, oldest first."""
 
     def add_sample(self, group: str, engine: str, sample: TrafficSample) -> None:
         samples = self._samples.setdefault((group, engine), deque())

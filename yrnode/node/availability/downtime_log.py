@@ -29,7 +29,10 @@ def identify_boot() -> str:
 
 
 class DowntimeLog:
-    """Created after the components were adopted. Times in arguments are on the clock of the history."""
+    """Keeps the times in which this node has run nothing.
+
+    Create it after the components were adopted. Times in arguments are on the clock of the history.
+    """
 
     def __init__(self, state_dir: Path, saved: History, snapshot: Snapshot) -> None:
         self._file = SavedFile(state_dir / DOWNTIMES_FILE, LastRecord)

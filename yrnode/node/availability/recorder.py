@@ -47,7 +47,7 @@ SETTLE_S = 15.0
 MIN_READ_PERIOD_S = 5.0
 READ_PERIOD_PER_NODE_S = 0.25
 MAX_BYTES_PER_S = 10_000
-"""Of the writes to etcd, which keeps every value for an hour."""
+"""The rate limit of the writes to etcd, which keeps every value for an hour."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ class AvailabilityRecorder:
         self._shared_outline: object = None
         self._saved_outline: object = None
         self._daemons: frozenset[str] = frozenset()
-        """Those that ran at the last write. A later one has no journal of the time since then."""
+        """The daemons that ran at the last write. A later one has no journal of the time since then."""
         self._settled_at = math.inf
         """When the write is due that follows a new daemon by `SETTLE_S`."""
 

@@ -27,13 +27,13 @@ log = logging.getLogger("yrnode.init")
 
 WATCHDOG_S = 30.0
 START_TIMEOUT_S = 180.0
-"""Until the daemon supervises components: before, it sources scripts and checks the host."""
+"""The time until the daemon must supervise components. Before that, it sources scripts and checks the host."""
 ABORT_TIMEOUT_S = 10.0
 """After SIGABRT the daemon logs where it hung."""
 _MIN_POLL_S = 0.001
 _MAX_POLL_S = 1.0
 _MAX_REAPED = 256
-"""In one pass, so that many orphans do not delay the handling of signals."""
+"""The limit for one pass, so that many orphans do not delay the handling of signals."""
 _SYSTEMD_VARIABLES = ("INVOCATION_ID", "SYSTEMD_EXEC_PID", "WATCHDOG_PID")
 """Set by a systemd that started this process. They are not valid for the daemon."""
 MIN_DELAY_S = 0.2
@@ -44,7 +44,7 @@ MAX_SHUTDOWN_DELAY_S = 1.0
 SHUTDOWN_RESTART_LIMIT = 5
 _MAX_MESSAGE_BYTES = 4096
 _MAX_MESSAGES = 100
-"""Per call: a sender that never pauses must not keep the init process busy."""
+"""The limit for one call: a sender that never pauses must not keep the init process busy."""
 _CREDENTIALS = struct.Struct("3i")
 
 

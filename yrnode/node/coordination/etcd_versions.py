@@ -16,7 +16,7 @@ log = logging.getLogger("yrnode.node")
 
 PERIOD_S = 5.0
 SETTLED_PERIOD_S = 60.0
-"""While all members are known to have a good version."""
+"""The period while all members are known to have a good version."""
 
 
 async def watch_versions(state: NodeState, client: EtcdMemberClient, get_cluster: Callable[[], Cluster]) -> None:

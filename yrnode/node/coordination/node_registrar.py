@@ -54,7 +54,7 @@ REPUBLISH_PERIOD_PER_NODE_S = 2.0
 """In large clusters the keys are published less often, since every node reads them all."""
 CLAIM_PERIOD_S = 1.0
 CONFLICT_AFTER_S = 2.0 * LEASE_TTL_S
-"""Until then, another key may be this machine's own from before a reboot."""
+"""Until this time has passed, another key may be this machine's own from before a reboot."""
 SHUTDOWN_ATTEMPTS = 3
 SHUTDOWN_RETRY_S = 0.5
 MIN_HEALTH_PERIOD_S = 0.2

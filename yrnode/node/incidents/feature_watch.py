@@ -72,14 +72,17 @@ class _WatchedRank:
 
 
 class FeatureWatch:
-    """Create it after the adoption: the log of an adopted rank may have errors of faults that are over."""
+    """Collects the evidence about each rank's features.
+
+    Create it after the adoption: the log of an adopted rank may have errors of faults that are over.
+    """
 
     def __init__(self, state: NodeState, history: CacheHistory) -> None:
         self._state = state
         self._history = history
         self._adopted = {view.instance for view in state.components.values()}
         self._watched: dict[str, _WatchedRank] = {}
-        """By instance."""
+        """The watched ranks, by instance."""
         self._lane = Lane()
 
     async def read_ranks(self) -> None:

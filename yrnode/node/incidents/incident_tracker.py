@@ -26,7 +26,7 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.telemetry.events import EventLog
 
 MAX_KEPT_EVENTS = 1000
-"""For the search for repetitions. An incident has about five."""
+"""How many events are kept for the search for repetitions. An incident has about five."""
 
 
 class IncidentTracker:

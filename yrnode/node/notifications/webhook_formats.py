@@ -124,4 +124,4 @@ WEBHOOK_FORMATS = {
     "slack": WebhookFormat(_build_slack),
     "json": WebhookFormat(_build_json),
 }
-"""By `kind` of the receiver."""
+"""The format for each `kind` of receiver."""

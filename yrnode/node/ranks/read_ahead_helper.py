@@ -32,7 +32,8 @@ _PATTERNS = {
     "mistral": (_MISTRAL,),
     "pt": ("*.pt",),
 }
-"""By load format. vLLM uses the first one that matches. Other formats read other files, or bypass the page cache."""
+"""The weight files of each load format. vLLM uses the first pattern that matches. Other formats read other files, or
+bypass the page cache."""
 _INDEXES = {_MISTRAL: "consolidated.safetensors.index.json", _SAFETENSORS: "model.safetensors.index.json"}
 _TRAINING_FILES = ("training_args", "optimizer", "scheduler", "scaler")
 _MAX_INDEX_BYTES = 128 * 1024**2

@@ -48,7 +48,7 @@ class StartTracker:
         self._file = SavedFile(state_dir / RANK_STARTS_FILE, StartsByRank, "the phases of a start")
         self._created_at = time.monotonic()
         self._followed: dict[str, FollowedStart] = {}
-        """By instance."""
+        """The starts that are being followed, by instance."""
         self._has_work = asyncio.Event()
         self._task = background.start_task("start phases", self._follow_starts)
 

@@ -18,8 +18,11 @@ from yrnode.store.saved_file import SavedFile
 
 @dataclass(frozen=True)
 class SavedRevisions(Extensible):
-    """See `RevisionView`. `current`: empty until the node knows a revision. `file`, `node`: what the daemon was
-    started with. `scripts_digest`: of the scripts of `env_from`, when the revision became the current one."""
+    """The saved part of `RevisionView`.
+
+    `current`: empty until the node has a revision. `file`, `node`: what the daemon was started with.
+    `scripts_digest`: of the scripts of `env_from`, when the revision became the current one.
+    """
 
     current: Name = ""
     installed: Mapping[Name, Name] = field(default_factory=dict)

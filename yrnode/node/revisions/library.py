@@ -51,7 +51,7 @@ class RevisionLibrary:
         self.files = RevisionFiles(renderer.state_dir)
         self.saved = self.files.load_state()
         self.loaded = loaded
-        """By ID. It is replaced and never changed in place, because threads read it."""
+        """The loaded revisions by ID. The mapping is replaced and never changed in place, because threads read it."""
         self.scripts_digest = ""
         self.next_current = ""
         """Saved as the current revision, although this daemon does not use it yet."""

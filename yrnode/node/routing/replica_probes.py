@@ -29,7 +29,7 @@ SILENT_AFTER = 4
 BLOCKED_AFTER = 8
 """Refused probes of a ready rank. By then, its node would have reported a crash."""
 _CLOSE_WITH_RESET = struct.pack("ii", 1, 0)
-"""Otherwise each probe would hold a local port for a minute."""
+"""Closes a connection with a reset. Otherwise each probe would hold a local port for a minute."""
 _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT, errno.ENOTCONN)
 
 

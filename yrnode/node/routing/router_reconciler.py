@@ -43,7 +43,7 @@ MAX_RETRY_DELAY_S = 30.0
 BUSY_ATTEMPTS = 3
 """The sample proxy may be idle for a moment."""
 REPORTED_REFUSALS = 5
-"""With so many, which take 15 s, a busy proxy is a problem."""
+"""After this many refusals, which take 15 s, a busy proxy is a problem."""
 READD_CONFIRMED_S = 10.0
 """A draining backend that was added again counts as serving if it is still listed after this time. One version of the
 sample proxy keeps such a backend, another removes it after its last request, and neither reports which it does."""

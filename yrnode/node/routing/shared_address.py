@@ -33,7 +33,7 @@ from yrnode.util.timing import Backoff
 HAND_OVER_TIMEOUT_S = 10.0
 POLL_PERIOD_S = 0.1
 SETTLE_S = 1.0
-"""For clients that have not yet received the announcement of the next holder."""
+"""The extra wait for clients that have not yet received the announcement of the next holder."""
 AFTER_CUT_S = 15.0
 """The low priority lasts this long after a cut, so that two holders have received each other's advertisements."""
 RELOAD_TIMEOUT_S = 30.0

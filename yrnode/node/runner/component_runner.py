@@ -366,4 +366,4 @@ async def _save_ready_at(instance: Instance, now: float) -> None:
 
 
 Runners = Mapping[str, ComponentRunner]
-"""Those of a node, by component."""
+"""The runners of a node, by component."""

@@ -39,7 +39,7 @@ class _DiskReading:
 
 
 class DirectoryMonitor:
-    """Each directory is a check of the node, named by its key in the cluster file."""
+    """Checks the directories. Each is a check of the node, named by its key in the cluster file."""
 
     def __init__(self, get_cluster: Callable[[], Cluster], node_state: NodeState, events: EventLog) -> None:
         self._node_state = node_state

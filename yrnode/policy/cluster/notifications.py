@@ -20,7 +20,7 @@ MIN_INTERVAL_S = 4.0
 """Between two requests to a receiver. DingTalk and WeCom, the strictest services, accept 20 a minute."""
 MAX_RETRY_DELAY_S = 600.0
 MAX_ATTEMPTS = 30
-"""For one message. They take nearly four hours."""
+"""The attempts for one message, which take nearly four hours."""
 _TIME_STEP_S = 0.001
 
 

@@ -15,7 +15,7 @@ from yrnode.model.versions import FIRST_VERSION, ClusterVersion, is_before, pars
 from yrnode.policy.cluster import protocol, writes
 
 NAME = "yrnode"
-"""Of the actions and events that concern the version."""
+"""The name in the actions and events that concern the version."""
 
 
 def decide_version_action(snapshot: Snapshot) -> AcceptVersion | PublishVersion | None:

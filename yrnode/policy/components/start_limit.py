@@ -18,7 +18,7 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 MAX_FACTOR = 8
 """Times `start_timeout`. A start that hangs may use CPU time for ever."""
 RECENT_SHARE = 0.1
-"""Of `start_timeout`. A start that has rested for less than this is still working."""
+"""A start that has rested for less than this share of `start_timeout` is still working."""
 
 
 def compute_limit(start_timeout_s: float, longest_start_s: float) -> float:

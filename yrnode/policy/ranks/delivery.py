@@ -34,7 +34,7 @@ START_ERRORS_S = 60.0
 UNTESTED_FROZEN_S = 30.0
 """Without test requests: an engine that is frozen or has raised hangs if nothing has moved for this long."""
 FAILED_LOAD_S = 30.0
-"""For so long a failed load from the external cache explains the errors of clients."""
+"""How long a failed load from the external cache explains the errors of clients."""
 START_FAULT_S = 10.0
 """During a start: how long a process may be stopped, or the server may outlive it. Its own exit explains more."""
 

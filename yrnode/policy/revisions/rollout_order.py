@@ -18,11 +18,11 @@ class RolloutOrder:
 
     steps: list[TargetStatus]
     returned: list[str]
-    """They have returned from the current settings, and are tried again only by name."""
+    """The targets that have rolled back from the current settings. They are tried again only by name."""
     held: list[str]
     """A failed rollout has stopped before them. They probably have the same fault, or depend on the failed target."""
     left_out: list[TargetStatus]
-    """They would be steps, but need a fenced node."""
+    """The targets that would be steps, but need a fenced node."""
 
 
 def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection[str]) -> RolloutOrder:

@@ -20,7 +20,7 @@ from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_
 from yrnode.relay.protocol.record import RequestRecord
 
 RECORDS_PER_ROUND = 8
-"""Of each rank. So its kept records span enough time for a clear difference at any rate."""
+"""The records taken from each rank in a round, so that those kept span enough time at any rate."""
 MIN_COMPARED_RECORDS = 20
 COMPARISONS_PER_ROUND = 2
 """Each takes some milliseconds of the event loop."""
@@ -67,7 +67,7 @@ class PoorResponseFinder:
     """A `ReplicaFinder`. It compares only the requests for which the relay has chosen the rank."""
 
     _requests: dict[str, deque[SampledRequest]] = field(default_factory=dict)
-    """By rank."""
+    """The kept requests of each rank."""
     _verdicts: dict[str, _Verdict] = field(default_factory=dict)
     _read_at: float = -math.inf
 

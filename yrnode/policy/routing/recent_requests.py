@@ -15,7 +15,7 @@ KEPT_S = 3600.0
 EVIDENCE_S = 600.0
 """Replicas are compared by the requests of this time."""
 KEPT_RECORDS = 256
-"""So many records of each stratum are kept for each generation of a group."""
+"""How many records of each stratum are kept for each generation of a group."""
 MIN_SPAN_S = 60.0
 """At a high rate, the ordinary records are thinned out to cover this time, which a comparison of responses needs."""
 _KEPT_PER_SECOND = 4

@@ -24,7 +24,7 @@ from yrnode.relay.protocol.error_kinds import ABORTED
 from yrnode.relay.protocol.record import COMPLETED
 
 MIN_PROOF = 5
-"""So many different requests are proof."""
+"""How many different requests are proof."""
 MIN_SUCCESSES = 5
 QUIET_S = 30.0
 """A rank has recovered with `MIN_SUCCESSES` and this time after its last rejection."""

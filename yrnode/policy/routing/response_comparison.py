@@ -33,7 +33,7 @@ HOPELESS_ODDS = 1e-6
 """The test ends here, because the newest pairs show that any fault is over."""
 PAIRS_PER_GAP = 8
 RECOVERY_ERROR = 0.01
-"""So often does a replica pass for recovered although it is not."""
+"""The probability that a replica passes for recovered although it is not."""
 MIN_RECOVERED_PAIRS = 6
 MIN_TOKEN_DIFFERENCE_S = 0.01
 MIN_TIMED_TOKENS = 8
@@ -135,7 +135,7 @@ class _Measure:
     """It returns None for a request that cannot show the flaw."""
     is_like: Likeness
     per_conversation: int
-    """So many pairs of one conversation count. Its content decides more about a length than about a speed."""
+    """How many pairs of one conversation count. Its content decides more about a length than about a speed."""
     min_difference_s: float = 0.0
 
 

@@ -102,7 +102,7 @@ class _NodeInstances:
         self.records = load_records(scope.owner)
         self.processes = find_recorded_processes(self.records, scope.specs)
         self.components = {p.pid: name for name, processes in self.processes.items() for p in processes}
-        """By the pids of their processes."""
+        """The components, by the pids of their processes."""
 
 
 def _find_processes(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:

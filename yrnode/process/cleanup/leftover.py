@@ -29,7 +29,7 @@ class Leftover:
     reason: str
     age_s: float | None = None
     size: int | None = None
-    """In bytes."""
+    """The size in bytes."""
     paths: tuple[str, ...] = ()
     blocks_start: bool = False
     """A component cannot start, although this does not belong to yrnode."""
