@@ -48,7 +48,7 @@ def verify_token(state_dir: Path, mark: str, token: str) -> tuple[int, int] | No
 def scan_marked_processes(prefix: str, state_dir: Path) -> dict[str, list[ProcessInfo]]:
     """Return the running processes with a proven mark that begins with `prefix`, by mark.
 
-    Without this process: it may have been started from the shell of a component.
+    This process is left out: it may have been started from the shell of a component.
     """
     marked: dict[str, list[ProcessInfo]] = {}
     key = read_text(state_dir / KEY_FILE).strip()

@@ -38,7 +38,7 @@ def list_shared_memory() -> tuple[str, ...]:
 def list_mapped_memory(pid: int) -> set[SharedMemorySegment]:
     """Return the files right in /dev/shm that a process maps, without deleted ones.
 
-    PermissionError if this user may not see what the process maps.
+    Raises PermissionError if this user may not see what the process maps.
     """
     segments: set[SharedMemorySegment] = set()
     renamed: set[tuple[int, int]] = set()

@@ -29,7 +29,7 @@ def identify_boot() -> str:
 
 
 class DowntimeLog:
-    """Keeps the times in which this node has run nothing.
+    """Records this node's downtimes.
 
     Create it after the components were adopted. Times in arguments are on the clock of the history.
     """

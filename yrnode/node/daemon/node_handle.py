@@ -116,7 +116,7 @@ class NodeHandle:
         return self.supervisor.recorder.build_timeline()
 
     def log_paths(self, name: str) -> list[Path]:
-        """Return the log files of a component, oldest first. UsageError for an unknown name. Called in a thread."""
+        """Return the log files of a component, oldest first, in a thread. Raises UsageError for an unknown name."""
         return list_output_files(verbs.get_component(name, self.supervisor.node_state).spec)
 
     async def request_control(
@@ -177,7 +177,7 @@ class NodeHandle:
         return await draining.request_drain(target, requester, reason, timeout_s, dry_run)
 
     async def request_apply(self, request: ApplyRequest, requester: Requester) -> ComparisonJson | AppliedJson:
-        """Apply a cluster file with `apply_revision`, also if the client disconnects."""
+        """Make a cluster file the current revision: see `apply_revision`."""
         self._require_control()
         # It is completed also if the client disconnects.
         return await asyncio.shield(apply_revision(self.supervisor.revisions, request, requester))

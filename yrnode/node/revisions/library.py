@@ -67,7 +67,7 @@ class RevisionLibrary:
     def render_revisions(
         self, loaded: Mapping[str, LoadedRevision], current: str, renderer: Renderer | None = None
     ) -> RevisionSet:
-        """Render the loaded revisions, and note those that cannot be rendered. The call blocks."""
+        """Render the loaded revisions, and list those that cannot be rendered. The call blocks."""
         renderer = renderer or self.renderer
         rendered = {}
         unavailable = {}
