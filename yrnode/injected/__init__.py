@@ -1,1 +1,1 @@
-"""Code that runs inside a rank, with vLLM's Python. It imports nothing else of yrnode."""
+"""Code that runs inside a rank, with vLLM's Python. README.md has the rules that apply to it."""

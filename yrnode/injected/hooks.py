@@ -1,4 +1,4 @@
-"""Change classes and objects of vLLM from outside. Each package that is copied into a rank gets this module."""
+"""Patch classes and objects of vLLM without changing its files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,11 @@ def wrap_method(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 
 
 def patch_when_imported(name: str, patch: Callable[[ModuleType], None]) -> None:
-    """Importing the module here would change the order in which vLLM and its platform patch each other."""
+    """Call `patch` with the module once vLLM has imported it.
+
+    An exception in `patch` is only logged. Importing the module here would change the order in which vLLM and its
+    platform patch each other.
+    """
     if name in sys.modules:
         _apply_patch(patch, sys.modules[name])
     else:
@@ -42,6 +46,8 @@ def _apply_patch(patch: Callable[[ModuleType], None], module: ModuleType) -> Non
 
 
 class _ImportHook(MetaPathFinder):
+    """An import finder that patches one module right after Python has executed it."""
+
     def __init__(self, name: str, patch: Callable[[ModuleType], None]) -> None:
         self._name = name
         self._patch = patch

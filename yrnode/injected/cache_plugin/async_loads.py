@@ -12,8 +12,9 @@ from yrnode.injected.hooks import wrap_method
 
 
 class AsyncLoadGuard:
+    """Patches both faults in the scheduler's side of the store's connector, which is `pool`."""
+
     def __init__(self, scheduler: Any, pool: Any) -> None:
-        """`pool`: the scheduler's side of the store's connector."""
         self._scheduler = scheduler
         self._pool = pool
         self._loading: set[str] = set()
@@ -23,7 +24,10 @@ class AsyncLoadGuard:
         wrap_method(self._pool, "build_connector_meta", self._keep_running_loads)
 
     def _describe_load(self, describe: Callable[..., Any], request_id: str, *args: Any, **kwargs: Any) -> Any:
-        """The store also takes a load for a save, at whose end vLLM frees the blocks: during the copy, or again."""
+        """Keep an asynchronous load from also counting as a save.
+
+        vLLM would free the blocks at the end of that empty save: during the copy, or for a second time.
+        """
         load = describe(request_id, *args, **kwargs)
         if load is not None and load.can_save:
             load.can_save = False
@@ -31,7 +35,10 @@ class AsyncLoadGuard:
         return load
 
     def _keep_running_loads(self, build: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """The store forgets the load of a request that has ended, so that its blocks would never be freed."""
+        """Keep the running load of an ended request in the metadata for the workers.
+
+        The store would drop it, so that its blocks would never be freed.
+        """
         metadata = build(*args, **kwargs)
         loading: set[str] = getattr(metadata, "loading_req_ids", set())
         for request in map(self._scheduler.requests.get, self._loading):

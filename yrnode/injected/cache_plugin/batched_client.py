@@ -11,7 +11,7 @@ MAX_BATCH_KEYS = 2000
 
 
 class BatchedClient:
-    """It has the methods of `HeteroClient`, and passes its errors on."""
+    """Wraps the datasystem's `HeteroClient`, and splits each load and save into batches. Errors are passed on."""
 
     def __init__(self, client: Any, batch_bytes: int, progress: CopyProgress) -> None:
         self._client = client
@@ -23,7 +23,7 @@ class BatchedClient:
         return getattr(self._client, name)
 
     def distrust_step(self) -> None:
-        """Save nothing more, because later steps may compute on the blocks of this one."""
+        """Stop all further saves of this worker, because later steps may compute on the blocks of the current one."""
         self._is_saving = False
 
     def mget_h2d(self, keys: list[str], blocks: list[Any], *args: Any, **kwargs: Any) -> list[str]:
@@ -57,7 +57,7 @@ class BatchedClient:
             raise RuntimeError("the blocks were not saved; `yrnode cache` shows the circuit breaker")
 
     def _load(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> list[str]:
-        """Return the keys that were not loaded."""
+        """Load the blocks in batches, and return the keys that were not loaded."""
         for part in split_batches(sizes, self._batch_bytes):
             if missing := copy(part):
                 # The rest is one call, because each further batch could wait for the client's whole timeout.
@@ -66,7 +66,7 @@ class BatchedClient:
         return []
 
     def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
-        """Return whether all blocks were saved."""
+        """Save the blocks in batches, and return whether all were saved."""
         for part in split_batches(sizes, self._batch_bytes):
             if not self._is_saving:
                 return False
@@ -75,7 +75,7 @@ class BatchedClient:
 
 
 def split_batches(sizes: Sequence[int], max_bytes: int) -> Iterator[slice]:
-    """Yield consecutive parts of at most `max_bytes`. A larger block is a part of its own."""
+    """Yield consecutive slices of the blocks with at most `max_bytes` each. A larger block is a slice of its own."""
     start = total = 0
     for index, size in enumerate(sizes):
         is_full = total + size > max_bytes or index - start == MAX_BATCH_KEYS

@@ -1,4 +1,4 @@
-"""The circuit breaker: an error opens it for the whole engine, and a probe in the background closes it."""
+"""The cache's circuit breaker: an error opens it for the whole engine, and a probe in the background closes it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ class Breaker:
         self._state = state
         self._lock = threading.Lock()
         self._next_pause_s: dict[Operation, float] = {}
-        """The time until the first probe. It grows while an operation fails although probes succeed."""
+        """The time from an opening to the first probe, by operation.
+
+        It grows while the operation keeps failing although probes succeed.
+        """
 
     def record_success(self, operation: Operation) -> None:
         self._state.count(operation, "succeeded")

@@ -15,9 +15,9 @@ from yrnode.injected.hooks import wrap_method
 
 SDK_MODULE = "yr.datasystem.hetero_client"
 LAZY_INIT = "lazy_init"
-"""This argument only allows a backend to connect later, so it can be dropped."""
+"""An argument that some backends do not accept. It only allows them to connect later, so it can be dropped."""
 _VALID_KEY = re.compile(r"[\w!#%()*+:;=@^-]{1,255}", re.ASCII)
-"""In datasystem 0.8. A key begins with the model's name, which often has a dot."""
+"""Matches the keys that datasystem 0.8 accepts. A key begins with the model's name, which often has a dot."""
 
 
 def bridge_backend(module: ModuleType) -> None:
@@ -48,7 +48,10 @@ def _call_with_valid_keys(call: Callable[..., Any], client: Any, keys: list[str]
 
 
 def _load_with_valid_keys(load: Callable[..., Any], client: Any, keys: list[str], *args: Any, **kwargs: Any) -> Any:
-    """Return the failed keys as the caller has named them, or it would take their blocks for loaded."""
+    """Load blocks under their converted keys, and return the failed keys in their original form.
+
+    Otherwise the caller would take their blocks for loaded.
+    """
     converted = list(map(_convert_key, keys))
     originals = dict(zip(converted, keys, strict=True))
     return [originals[key] for key in load(client, converted, *args, **kwargs)]

@@ -1,4 +1,4 @@
-"""Replace the datasystem's client in a connector, which is the scheduler's or a worker's, and follow its steps."""
+"""Replace the datasystem's client in a KV connector of the scheduler or a worker, and hook the connector's steps."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _WAITING_METHODS: dict[str, Operation] = {
 
 
 class ConnectorGuard:
-    """What every rank gets: its copies show progress, and a forward pass that raises saves nothing."""
+    """The guard without the circuit breaker: copies show progress, and a forward pass that raises saves nothing."""
 
     def __init__(self, store: StoreConnector, connector: Any, settings: Settings, progress: CopyProgress) -> None:
         self._store = store
@@ -42,7 +42,7 @@ class ConnectorGuard:
         self._clients: list[BatchedClient] = []
 
     def initialize_connector(self, initialize: Callable[[], None]) -> None:
-        """Run the constructor with a replacement for the client's class, which it looks up only then."""
+        """Run the connector's constructor with the client's class replaced, so that it creates a wrapped client."""
         module = importlib.import_module(self._store.client_module)
         client_class = getattr(module, self._store.client_name)
 
@@ -86,7 +86,7 @@ class ConnectorGuard:
 
 
 class BreakerGuard(ConnectorGuard):
-    """Adds the circuit breaker, and the workers' side of a failed load."""
+    """The guard that also gives the connector the circuit breaker and the save gate."""
 
     def __init__(
         self,

@@ -14,12 +14,15 @@ from typing import Any
 from yrnode.injected.cache_plugin.shared_state import Operation
 
 PROGRESS_PREFIX = "cache-copies-1."
-"""Followed by the engine's data-parallel rank. Another layout needs another number."""
+"""The name of an engine's progress file, before its data-parallel rank. The number is the layout's version."""
 LONG_S = 2.0
-"""Shorter copies explain no stall. Those of yrnode's own tests would even hide that the clients are stuck."""
+"""The duration from which a copy counts as progress.
+
+Shorter copies explain no stall, and those of yrnode's own tests would even hide that the clients are stuck.
+"""
 
 Copy = Callable[[slice], list[str] | None]
-"""Copies a part of a call's blocks. A load returns the keys that it has not found."""
+"""A function that copies a slice of a call's blocks. A load returns the keys that it has not found."""
 
 
 class ProgressSlot(ctypes.Structure):
@@ -37,9 +40,9 @@ class EngineCopies:
     """When the long copies of an engine last advanced, or 0."""
 
     blocking_at: float = 0.0
-    """Of those for which a step waits."""
+    """The last progress of a copy for which a step waits."""
     background_at: float = 0.0
-    """Of the loads beside which the engine takes further steps."""
+    """The last progress of a background load, during which the engine runs further steps."""
     is_in_lockstep: bool = False
     """Whether the other engines of its group wait for its steps."""
 
@@ -50,15 +53,18 @@ class CopyProgress:
     def __init__(self, slot: ProgressSlot) -> None:
         self._slot = slot
         self._waiting_since: dict[Operation, float] = {}
-        """What the step waits for."""
+        """Since when the current step has waited for each operation."""
         self._background_at = 0.0
 
     def begin_step(self) -> None:
-        """Publish the loads in the background. Only a step does so, or they would hide a forward pass that hangs."""
+        """Publish the progress of background loads.
+
+        Only a new step does so, or they would hide a hung forward pass.
+        """
         self._slot.background_at = self._background_at
 
     def wait_for(self, operation: Operation, wait: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Call a method of the connector in which the step waits for copies of this kind."""
+        """Call `wait`, a connector method that waits for copies, and record meanwhile that they block the step."""
         self._waiting_since[operation] = time.monotonic()
         try:
             return wait(*args, **kwargs)
@@ -66,7 +72,7 @@ class CopyProgress:
             self._waiting_since.pop(operation, None)
 
     def watch(self, operation: Operation, copy: Copy) -> Copy:
-        """Return a function for the batches of one call, which records each complete one."""
+        """Return a wrapper of `copy` that records the beginning of each batch, and each complete one as progress."""
         called_at = time.monotonic()
 
         def copy_batch(part: slice) -> list[str] | None:
@@ -90,7 +96,10 @@ class CopyProgress:
 
 
 def combine_slots(slots: Sequence[ProgressSlot]) -> EngineCopies:
-    """An engine needs all its workers, so nothing counts that is later than the beginning of a running batch."""
+    """Combine the progress of an engine's workers.
+
+    An engine needs all of them, so no progress counts that is later than the beginning of a batch that still runs.
+    """
     running = [began_at for slot in slots for began_at in (slot.load_began_at, slot.save_began_at) if began_at]
     return EngineCopies(
         blocking_at=min([max((slot.blocking_at for slot in slots), default=0.0), *running]),

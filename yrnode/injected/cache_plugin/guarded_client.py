@@ -17,12 +17,14 @@ from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
 
 PROBE_KEYS = [f"yrnode-probe-{number}" for number in range(256)]
-"""Their hashes spread over the cache workers, as those of a long prompt do."""
+"""The keys that a probe looks up. Their hashes spread over the cache workers, as those of a long prompt do."""
 _WAIT_SLICES = 10
 _FULL_CACHE_ERROR = re.compile(r"code: \[(Key not found|Out of memory)\]")
 
 
 class GuardedClient(BatchedClient):
+    """A `BatchedClient` that skips the cache while the breaker is open, and saves only if the save gate allows it."""
+
     def __init__(
         self, client: Any, settings: Settings, state: SharedState, gate: SaveGate, progress: CopyProgress
     ) -> None:
@@ -56,7 +58,7 @@ class GuardedClient(BatchedClient):
         super().mset_d2h_from_multi_buffers(keys, *args, **kwargs)
 
     def _check_workers(self, keys: list[str]) -> None:
-        """Open the breaker if a worker of these keys is sick, which a lookup finds much sooner than a copy."""
+        """Look the keys up, which opens the breaker much sooner than a copy if one of their workers is faulty."""
         if keys and not self._state.is_open:
             self._look_up(keys[:MAX_BATCH_KEYS])
 
@@ -72,7 +74,7 @@ class GuardedClient(BatchedClient):
             return None
 
     def _load(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> list[str]:
-        """Return the keys that were not loaded."""
+        """Load the blocks in batches, and return the keys that were not loaded. A failure closes the save gate."""
         # If vLLM computes on the blocks in any case, each of them must get its chance to arrive.
         must_try_all = self._gate.hides_failed_loads
         if not must_try_all:
@@ -92,7 +94,7 @@ class GuardedClient(BatchedClient):
         return []
 
     def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
-        """Return whether all blocks were saved."""
+        """Save the blocks in batches while the breaker and the save gate allow it. Return whether all were saved."""
         for part in split_batches(sizes, self._batch_bytes):
             if self._state.is_open or not self._gate.may_save():
                 self._state.count("save", "skipped")
@@ -103,7 +105,10 @@ class GuardedClient(BatchedClient):
         return True
 
     def _copy_batch(self, operation: Operation, keys: list[str], part: slice, copy: Copy) -> bool:
-        """Only the client's own timeout limits a copy: an abandoned one could overwrite another request's blocks."""
+        """Copy one batch, record a failure or a miss, and return whether the batch is complete.
+
+        Only the client's own timeout limits a copy: an abandoned one could overwrite another request's blocks.
+        """
         began = time.monotonic()
         try:
             if not copy(part):
@@ -133,7 +138,10 @@ class GuardedClient(BatchedClient):
 
 
 def _wait_for(lookup: futures.Future[list[bool]], timeout_s: float) -> list[bool]:
-    """Wait in slices, so that a pause of this process, as for garbage collection, does not count as a timeout."""
+    """Return the result of a lookup, or raise TimeoutError.
+
+    The wait is sliced, so that a pause of this process, as for garbage collection, does not count as a timeout.
+    """
     for _ in range(_WAIT_SLICES):
         if futures.wait([lookup], timeout_s / _WAIT_SLICES).done:
             return lookup.result()

@@ -14,11 +14,15 @@ from yrnode.injected.cache_plugin.stores import TRANSFER_MODULE
 from yrnode.injected.hooks import wrap_method
 
 NULL_BLOCK = 0
-"""It stands for the blocks that a request does not need, such as those before its sliding window."""
+"""The ID of vLLM's placeholder for blocks that a request does not need, such as those before its sliding window."""
 
 
 def report_failed_blocks(connector: Any) -> None:
-    """The workers' side. The store records a failure before the load's end, and vLLM reads the end first."""
+    """Make a worker's connector report the blocks of a failed load to the scheduler.
+
+    The store records a failure before the load's end, and vLLM reads the end first, so the failure is never reported
+    later than the end.
+    """
     failures: queue.SimpleQueue[set[int]] = queue.SimpleQueue()
 
     def record(find_failed: Callable[..., set[int]], *args: Any, **kwargs: Any) -> set[int]:
@@ -34,7 +38,10 @@ def report_failed_blocks(connector: Any) -> None:
 
 
 def discard_failed_loads(scheduler: Any) -> None:
-    """The scheduler's side. It then applies `kv_load_failure_policy` to the whole load."""
+    """Make the scheduler discard the whole load of a request with a failed block.
+
+    It then applies `kv_load_failure_policy` to that request.
+    """
 
     def rewind(
         original: Callable[..., Any], requests: Iterable[Any], invalid: set[int], *args: Any, **kw: Any

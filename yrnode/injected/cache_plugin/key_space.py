@@ -28,15 +28,18 @@ EXECUTOR_MODULE = "vllm.v1.executor.abstract"
 ENGINE_MODULE = "vllm.v1.engine.core"
 HASH_MODULE = "vllm.v1.core.kv_cache_utils"
 IDENTITY_FILE = "block-identity"
-"""It shows the daemon that the rank has keys of its own."""
+"""The file with the engine's identity. It shows the daemon that the rank's cache keys identify its model."""
 _UNREADABLE = "unreadable"
 _PACKAGES = ("vllm", "vllm-ascend")
 _LAYOUT_KEYS = ("enable_kv_nz", "enable_sparse_")
-"""How the keys of `additional-config` begin that are known to change the layout of a block."""
+"""The prefixes of the keys of `additional-config` that are known to change the layout of a block."""
 
 
 def patch_executor(module: ModuleType) -> None:
-    """An engine creates its executor, which loads the weights, and only then chooses the first hash."""
+    """Wrap the constructor of vLLM's executor, so that the model's identity is computed around its loading.
+
+    An engine chooses the first hash only after the executor has loaded the weights.
+    """
     wrap_method(module.Executor, "__init__", _initialize_executor)
 
 
@@ -60,7 +63,10 @@ def _initialize_executor(
 
 
 def _prepare_identity(settings: Settings, vllm_config: Any) -> Callable[[], str]:
-    """Return a function that hashes the present files with the settings, which loading a model may change."""
+    """Return a function that hashes the model's current files together with the engine's settings.
+
+    The settings are read now, because loading the model may change them.
+    """
     parts = [settings.block_digest, settings.file_digest, _describe_engine(vllm_config)]
     fixed = json.dumps(parts, sort_keys=True, default=str)
     paths = _list_model_paths(vllm_config, settings)
@@ -68,7 +74,7 @@ def _prepare_identity(settings: Settings, vllm_config: Any) -> Callable[[], str]
 
 
 def _describe_engine(vllm_config: Any) -> dict[str, Any]:
-    """Return what the cluster file may not show, as when a wrapper sets it.
+    """Return the engine's settings that affect its blocks. The cluster file may lack them if a wrapper sets them.
 
     Prefill and decode share blocks, so this has nothing in which they differ by design.
     """
@@ -89,7 +95,7 @@ def _describe_engine(vllm_config: Any) -> dict[str, Any]:
 
 
 def _has_whole_blocks(vllm_config: Any) -> bool:
-    """With latent attention alone, each worker has the whole block. Otherwise it has only its share of the heads."""
+    """Return whether each worker has whole blocks, as with latent attention alone, and not a share of the heads."""
     models = filter(None, (vllm_config.model_config, _get_draft_model(vllm_config)))
     return all(model.use_mla and not model.is_hybrid for model in models)
 
@@ -110,7 +116,10 @@ def _has_long_rope(config: Any) -> bool:
 
 
 def _list_model_paths(vllm_config: Any, settings: Settings) -> list[Path]:
-    """A block also has the layers of a draft model. Its hash has only the name of a LoRA adapter."""
+    """List the paths whose files determine a block: the model, its draft model and its LoRA adapters.
+
+    A block also has the layers of the draft model, and vLLM's hash has only the name of an adapter.
+    """
     model = vllm_config.model_config
     draft = _get_draft_model(vllm_config)
     names = (model.model, model.hf_config_path, draft and draft.model, *settings.adapters)
@@ -127,7 +136,10 @@ def _sample(identify: Callable[[], str]) -> str:
 
 
 def _confirm(identity: str, identify: Callable[[], str]) -> str:
-    """Return the identity if the files are still the same. Otherwise the engine may have a mix of two models."""
+    """Return the identity if the model's files have not changed during the load, and otherwise a random one.
+
+    The engine may then have a mix of two models, and must share no blocks.
+    """
     later = _sample(identify)
     if _UNREADABLE in (identity, later):
         reason = "could not be sampled"

@@ -15,20 +15,24 @@ from pathlib import Path
 from typing import BinaryIO
 
 _WEIGHT_FILE = re.compile(r"(?!training_args|optimizer|scheduler|scaler|rng_state).*\.(safetensors|bin|pt|pth|gguf)")
-"""The state of a training may be copied to some machines only."""
+"""Matches the names of weight files, but not of training state, which may be copied to some machines only."""
 _CONFIG_FILE = re.compile(r"(?!tokenizer|generation)(.*config\.json|quant.*\.json|params\.json|.*\.py)")
-"""A tokenizer only chooses the token IDs, which a block's hash has already. Sampling comes after the blocks."""
+"""Matches the names of the other files that affect a block.
+
+A tokenizer only chooses the token IDs, which a block's hash has already, and the generation settings apply after the
+blocks are computed.
+"""
 _INDEX_FILES = "*.index.json"
 _OPTIONAL_WEIGHTS = "optional/*.safetensors"
-"""vllm-ascend reads them without an index."""
+"""The pattern of further weight files, which vllm-ascend reads although no index lists them."""
 _EXPERT = re.compile(r"experts\.\d+")
 _SAMPLE_BYTES = 4096
 _EVEN_SAMPLES = 16
 _SMALL_FILE_BYTES = 1 << 20
 _MAX_HEADER_BYTES = 100_000_000
-"""The limit of the safetensors format."""
+"""The largest header that the safetensors format allows."""
 _READERS = 8
-"""A network file system answers each small read only after a round trip."""
+"""The number of threads that read files, because a network file system needs a round trip for each small read."""
 
 
 def hash_model(path: Path) -> str:
@@ -40,7 +44,11 @@ def hash_model(path: Path) -> str:
 
 
 def _list_files(path: Path) -> dict[str, Path]:
-    """By their names in the directory. Other subdirectories may hold further checkpoints of a training."""
+    """Return the model's weight and configuration files by their relative names.
+
+    A subdirectory is read only for optional or indexed weights, because it may hold further checkpoints of a
+    training.
+    """
     if path.is_file():
         return {"": path}
     names = [each.name for each in path.glob("*") if _is_weights(each) or _CONFIG_FILE.fullmatch(each.name)]
@@ -94,7 +102,7 @@ def _read_header(file: BinaryIO) -> bytes:
 def _locate_tensors(header: bytes) -> list[int]:
     """Return the offset of a sample for each tensor, because a merged adapter changes only a few of them.
 
-    One expert stands for all of its layer, which are most tensors of a large model.
+    Only one expert of each layer is sampled, because experts are most of the tensors of a large model.
     """
     try:
         tensors = json.loads(header)

@@ -10,7 +10,7 @@ from yrnode.injected.cache_plugin.shared_state import SharedState
 
 @contextlib.contextmanager
 def disabling_cache_on_error(state: SharedState) -> Iterator[None]:
-    """An unknown release of vLLM must not fail because of this package."""
+    """Catch any exception of the block, and turn the external cache off until the rank restarts."""
     try:
         yield
     except Exception as e:

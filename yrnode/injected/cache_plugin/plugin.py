@@ -1,4 +1,4 @@
-"""The entry point, which vLLM calls in each process of a rank. It connects the parts of this folder to vLLM."""
+"""The cache plug-in's entry point, which vLLM calls in each process of a rank. It installs this folder's patches."""
 
 from __future__ import annotations
 
@@ -66,7 +66,10 @@ def _initialize_connector(
 def _create_guard(
     store: StoreConnector, connector: Any, vllm_config: Any, role: Any, kv_cache_config: Any = None
 ) -> ConnectorGuard | None:
-    """Return None for another backend. The last parameters are those of its constructor."""
+    """Return the guard for a connector, or None if its backend is not the datasystem.
+
+    The last three parameters are those of the connector's constructor.
+    """
     settings = read_settings()
     extra = vllm_config.kv_transfer_config.kv_connector_extra_config
     if extra.get("backend", "").lower() != "yuanrong":
@@ -114,7 +117,7 @@ def _initialize_scheduler(initialize: Callable[..., None], scheduler: Any, *args
 
 
 def _loads_asynchronously(connector: Any, side: str) -> bool:
-    """Whether it is this side of vllm-ascend's store, with `load_async`."""
+    """Return whether the connector is vllm-ascend's store with `load_async`, and has the attribute named `side`."""
     is_store = type(connector).__module__ == CONNECTOR_MODULE
     return is_store and bool(getattr(getattr(connector, side, None), "load_async", False))
 
@@ -127,7 +130,10 @@ def _guard_async_loads(scheduler: Any, connector: Any) -> None:
 
 
 def _guard_hybrid_loads(connector: Any, attach: Callable[[], None]) -> None:
-    """vllm-ascend 0.35 reports these failures by itself."""
+    """Call `attach` for a model with several KV cache groups, and turn the cache off if that patch fails.
+
+    vllm-ascend 0.35 reports failed loads of such models by itself, and needs no patch.
+    """
     try:
         is_hybrid = len(connector._kv_cache_config.kv_cache_groups) > 1
         if is_hybrid and "get_transfer_results" not in vars(type(connector)):

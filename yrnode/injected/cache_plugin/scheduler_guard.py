@@ -17,7 +17,7 @@ from yrnode.injected.cache_plugin.shared_state import SharedState
 from yrnode.injected.hooks import wrap_method
 
 BYPASS_S = 60.0
-"""For so long, a prompt whose load has failed is computed without the cache, so that its retry succeeds."""
+"""How long a prompt whose load has failed is computed without the external cache, so that its retry succeeds."""
 
 
 @dataclass(frozen=True)
@@ -39,9 +39,9 @@ class SchedulerGuard:
         self._step = 0
         self._processed_step = 0
         self._admissions: list[Admission] = []
-        """Those of the steps in flight."""
+        """The admissions of the steps whose results the scheduler has not processed yet."""
         self._bypass_until: dict[bytes, float] = {}
-        """By `_identify_prompt`."""
+        """Until when each prompt bypasses the external cache, by the key from `_identify_prompt`."""
 
     def attach(self, connector: Any) -> None:
         wrap_method(connector, "get_num_new_matched_tokens", self._match_tokens)
@@ -84,7 +84,11 @@ class SchedulerGuard:
     def _handle_invalid_blocks(
         self, handle: Callable[..., set[str]], invalid_block_ids: set[int], *args: Any, **kwargs: Any
     ) -> set[str]:
-        """Return the requests whose output of this step is dropped."""
+        """Handle a failed load, and return the requests whose output of this step is dropped.
+
+        If steps may have computed on the invalid blocks, this empties the prefix cache and fails the affected
+        requests.
+        """
         scheduler = self._scheduler
         # It is empty after an asynchronous load, on which nothing has been computed yet.
         corrupted = find_corrupted_requests(self._admissions, invalid_block_ids)
@@ -101,7 +105,10 @@ class SchedulerGuard:
         return failed
 
     def _handle_failed_requests(self, handle: Callable[[set[str]], set[str]], request_ids: set[str]) -> set[str]:
-        """vLLM 0.35 reports the asynchronous loads of a hybrid model by request."""
+        """Let the retries of these requests bypass the cache.
+
+        vLLM 0.35 reports the failed asynchronous loads of a hybrid model here, by request.
+        """
         with disabling_cache_on_error(self._state):
             self._bypass_cache(self._list_unfinished(request_ids))
         return handle(request_ids)
@@ -117,13 +124,20 @@ class SchedulerGuard:
             self._bypass_until[self._identify_prompt(request)] = now + BYPASS_S
 
     def _identify_prompt(self, request: Any) -> bytes:
-        """On several nodes all prompts count as one, because lookups do not see the breakers of the other nodes."""
+        """Return the key under which a request's prompt bypasses the cache.
+
+        On several nodes all prompts have one key, because the scheduler's lookups do not see the breakers of the
+        other nodes.
+        """
         if self._spans_nodes or not request.block_hashes:
             return b""
         return bytes(request.block_hashes[-1])
 
 
 def find_corrupted_requests(admissions: list[Admission], invalid_block_ids: set[int]) -> set[str]:
-    """Return those with an invalid block, and those that begin alike and so may have reused their later blocks."""
+    """Return the requests that have an invalid block, or the same first block as such a request.
+
+    The latter may have reused blocks that were computed from the invalid ones.
+    """
     prefixes = {each.first_hash for each in admissions if not invalid_block_ids.isdisjoint(each.block_ids)}
     return {each.request_id for each in admissions if each.first_hash in prefixes}

@@ -1,4 +1,4 @@
-"""What the daemon passes to the copy of this folder in a rank's working directory."""
+"""The settings that the daemon writes beside a rank's copy of the cache plug-in."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Settings:
     batch_bytes: int
     directory: str
     block_digest: str = ""
-    """Of the settings that determine the rank's blocks. Empty if it neither reads nor writes any."""
+    """The digest of the settings that determine the rank's KV blocks. Empty if it neither loads nor saves any."""
     file_digest: str = ""
-    """The same for vLLM's own configuration file, as it is at the rank's start."""
+    """The digest of such settings in vLLM's own configuration file, as that is at the rank's start."""
     adapters: Sequence[str] = ()
-    """The paths of its LoRA adapters."""
+    """The paths of the rank's LoRA adapters."""
 
 
 def read_settings() -> Settings:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Literal, TypeVar
 
 FILE_PREFIX = "cache-breaker-1."
-"""A later daemon reads the files of running ranks, so another layout needs another number."""
+"""The name of an engine's state file, before its data-parallel rank. The number is the layout's version."""
 _TEXT_BYTES = 400
 
 Operation = Literal["lookup", "load", "save"]
@@ -83,7 +83,7 @@ class SharedState:
 
 
 def map_slots(path: Path, kind: type[_AnySlot], count: int) -> list[_AnySlot]:
-    """Return the slots of a file that other processes map too. The first one creates it."""
+    """Map a file that other processes map too, and return it as `count` structures. It is created if missing."""
     size = count * ctypes.sizeof(kind)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     try:

@@ -15,22 +15,24 @@ BACKEND_MODULE = f"{_ASCEND_PACKAGE}.backend.yuanrong_backend"
 CONNECTOR_MODULE = f"{_ASCEND_PACKAGE}.ascend_store_connector"
 TRANSFER_MODULE = f"{_ASCEND_PACKAGE}.kv_transfer"
 CPU_STORE_MODULE = "yrnode_cpu_store"
-"""Only the ranks of the demo have it (`demo/cpu_store.py`)."""
+"""The module of the connector for CPUs, which only the ranks of the demo have (`demo/cpu_store.py`)."""
 
 
 @dataclass(frozen=True)
 class StoreConnector:
-    """A connector's class, and the class of the client that its constructor creates."""
+    """Describes a KV connector to patch: its class, and the class of the client that its constructor creates."""
 
     module: str
     name: str
     client_module: str
     client_name: str
     hides_failed_loads: Callable[[Any, dict[str, Any], Any], bool]
-    """Whether vLLM would compute on the blocks of a failed load, without reporting that to its scheduler.
-    It gets the connector, its extra configuration, and that of the KV cache."""
+    """Returns whether vLLM would compute on the blocks of a failed load, without reporting that to its scheduler.
+
+    Its arguments are the connector, its extra configuration, and the configuration of the KV cache.
+    """
     is_saving: Callable[[Any], bool]
-    """Whether the connector still saves blocks of earlier steps."""
+    """Returns whether the connector still saves blocks of earlier steps."""
 
 
 def _ascend_hides_failed_loads(connector: Any, extra: dict[str, Any], kv_cache_config: Any) -> bool:

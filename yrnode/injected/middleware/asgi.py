@@ -1,4 +1,4 @@
-"""The messages between an ASGI server and its application."""
+"""Helpers to read requests and send responses through ASGI, the interface between uvicorn and vLLM's app."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 
 
 async def read_body(receive: Receive) -> Message:
-    """Return it as one message, or the one that the client has left."""
+    """Read the whole request body into one message. Its type is `http.disconnect` if the client has left."""
     messages = [await receive()]
     while messages[-1].get("more_body"):
         messages.append(await receive())
@@ -21,6 +21,7 @@ async def read_body(receive: Receive) -> Message:
 
 
 def put_back(message: Message, receive: Receive) -> Receive:
+    """Return a `receive` function that first yields a message which has already been read."""
     received = [message]
 
     async def receive_again() -> Message:
@@ -45,7 +46,7 @@ async def send_response(send: Send, status: int, headers: Mapping[str, str], bod
 
 
 async def send_error(send: Send, status: int, message: str) -> None:
-    """The body suits the clients of both OpenAI and Anthropic."""
+    """Send an error response whose JSON body the clients of both OpenAI and Anthropic can parse."""
     kind = "invalid_request_error" if status < 500 else "api_error"
     body = {"type": "error", "error": {"message": message, "type": kind, "param": None, "code": status}}
     await send_response(send, status, {"content-type": "application/json"}, json.dumps(body).encode())

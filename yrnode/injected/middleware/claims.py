@@ -1,6 +1,7 @@
-"""A claim states that prefill holds the blocks of a handoff, or that decode may still read them.
+"""Create, read and query claims: the files with which a rank shows that it still takes part in a handoff.
 
-It is a file, because any of a rank's API server processes may get the peer's question.
+Prefill's claim means that it holds the KV blocks, and decode's that it may still read them. `prefill.py` explains
+their use. A claim is a file, because any of a rank's API server processes may get the other rank's query.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ PATH = "/yrnode/claims/"
 AWAITED_PATH = "/yrnode/awaited-handoffs"
 ID_PATTERN = re.compile("[0-9a-f]{32}")
 ENDED_PEERS_LIFE_S = 10.0
-"""The daemon writes its list more often, so an older one is that of a dead daemon."""
+"""The maximum age of the daemon's list of ended decode ranks. An older list is that of a dead daemon."""
 _TIMEOUT = aiohttp.ClientTimeout(total=10.0)
 
 
@@ -37,13 +38,13 @@ def add_claim(handoff_id: str) -> None:
 
 
 def mark_arrived(handoff_id: str) -> None:
-    """Decode's claim is an empty file only while its request is still in prefill."""
+    """Record that decode has received the handoffs, by making its claim file non-empty. See `count_awaited`."""
     with contextlib.suppress(OSError):
         os.truncate(_get_path(handoff_id), 1)
 
 
 def count_awaited() -> int:
-    """Count decode's requests that are still in prefill. A drain needs that, and vLLM does not know them yet."""
+    """Count decode's requests that are still in prefill. A drain must wait for them, and vLLM does not count them."""
     count = 0
     for path in Path(switch.read_settings()["run_dir"]).glob("claim-*"):
         with contextlib.suppress(OSError):
@@ -68,7 +69,7 @@ def read_claim(handoff_id: str) -> ClaimState:
 
 
 async def fetch_claim(peer_url: str, handoff_id: str) -> ClaimState:
-    """Ask the rank of the other stage."""
+    """Query the state of a handoff's claim at the rank of the other stage."""
     url = f"{peer_url}{PATH}{handoff_id}?probe=yrnode"
     try:
         async with aiohttp.ClientSession(timeout=_TIMEOUT) as http, http.get(url, ssl=False) as response:
@@ -80,7 +81,7 @@ async def fetch_claim(peer_url: str, handoff_id: str) -> ClaimState:
 
 
 def has_peer_ended(peer_url: str, handoff_id: str) -> bool:
-    """Return whether the daemon has reported the end of the peer's processes since this rank's claim began."""
+    """Return whether the daemon has reported, since this rank's claim began, that the peer's processes are gone."""
     try:
         claimed_at = _get_path(handoff_id).stat().st_mtime
         return peer_url in switch.list_ended_peers(written_after=max(claimed_at, time.time() - ENDED_PEERS_LIFE_S))

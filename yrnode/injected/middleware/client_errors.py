@@ -1,6 +1,6 @@
-"""Turn the exception for a client's mistake into vLLM's own 400, before it leaves the handler of its API.
+"""Turn the exception for an invalid request into vLLM's own 400 response, before it leaves the API handler.
 
-Otherwise vLLM 0.23 answers /v1/messages with 500, which the relay and the client would retry. On the other APIs,
+Otherwise vLLM 0.23 responds to /v1/messages with 500, which the relay and the client would retry. On the other APIs,
 the server closes the connection after the 400, when the relay may already have sent another request on it.
 """
 
@@ -26,7 +26,10 @@ _METHODS = (
 
 
 def hook_handlers(state: Any) -> None:
-    """`state`: that of vLLM's application. Methods that this server lacks are left out."""
+    """Wrap vLLM's API handlers, so that they return client errors instead of raising them.
+
+    `state` is `app.state` of vLLM's server. Handlers that this server lacks are skipped.
+    """
     for api, name in _METHODS:
         handler = getattr(state, api, None)
         if hasattr(handler, name):
@@ -59,7 +62,10 @@ async def _call_handler(state: Any, api: str, method: Callable[..., Any], /, *ar
 
 
 def _create_error_response(state: Any, error: Exception) -> Any:
-    """vLLM chooses the status by the error's class, and removes memory addresses from its message."""
+    """Let vLLM build its error response for an exception, or return None if this server cannot.
+
+    vLLM chooses the status by the error's class, and removes memory addresses from its message.
+    """
     create = getattr(getattr(state, _CHAT, None), "create_error_response", None)
     return create(error) if create else None
 

@@ -1,4 +1,7 @@
-"""How the connectors keep and free the blocks of a prompt. Their `kv_transfer_params` tell them apart."""
+"""Read how long a KV connector holds the blocks of a prompt, and make it free them early.
+
+The connector (Mooncake V1, Mooncake V2 or NIXL) is recognized by the keys of its `kv_transfer_params`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ from yrnode.injected.middleware.engine import BlockLease
 log = logging.getLogger("vllm.yrnode")
 
 _TIMEOUT_VARIABLES = ("VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", "VLLM_NIXL_ABORT_REQUEST_TIMEOUT")
-"""Releases that have both may read the second one also for Mooncake."""
+"""The variables that set how long prefill holds blocks which no decode rank fetches.
+
+Releases that have both may read the second one also for Mooncake.
+"""
 _DEFAULT_TIMEOUT_S = 480
 _DEFAULT_NIXL_LEASE_S = 30
 _V2_LEASE = "remote_kv_lease_duration"
@@ -23,7 +29,10 @@ _REPLY_TIMEOUT_MS = 5000
 
 
 def read_lease(transfer: Mapping[str, Any], extra_config: Mapping[str, Any]) -> BlockLease:
-    """`extra_config`: `kv_connector_extra_config` of the rank."""
+    """Return how long the connector holds the blocks that the `kv_transfer_params` in `transfer` describe.
+
+    `extra_config` is the rank's `kv_connector_extra_config`.
+    """
     if _V2_LEASE in transfer:
         return BlockLease(transfer[_V2_LEASE], is_renewed=True)
     is_nixl_with_lease = "tp_size" in transfer and "remote_num_tokens" in transfer
@@ -35,9 +44,9 @@ def read_lease(transfer: Mapping[str, Any], extra_config: Mapping[str, Any]) -> 
 
 
 def list_release_messages(transfer: Mapping[str, Any]) -> list[tuple[str, int, tuple[object, ...]]]:
-    """List the hosts and ports of prefill's Mooncake connector, each with what decode sends it after a transfer.
+    """List the host, port and message that make each worker of prefill's Mooncake connector free the blocks.
 
-    NIXL has no such listener, so its lease runs out.
+    It is the message that decode sends after a transfer. NIXL has no such listener, so its lease runs out.
     """
     done = (_DONE, transfer.get("remote_request_id"))
     if _V2_LEASE in transfer:
@@ -49,7 +58,8 @@ def list_release_messages(transfer: Mapping[str, Any]) -> list[tuple[str, int, t
 
 
 def release_blocks(transfer: Mapping[str, Any]) -> None:
-    """This blocks. Both packages come with vLLM."""
+    """Send prefill's connector the messages that free the blocks of a prompt. This call blocks."""
+    # Both packages come with vLLM, but the daemon's Python may lack them.
     import msgspec
     import zmq
 

@@ -1,4 +1,7 @@
-"""The decode stage of a request: give each sequence its handoff, and claim the blocks while they may be read."""
+"""The decode stage of a request: give each sequence its handoff, and claim the blocks while they may be read.
+
+`prefill.py` states the invariant that both stages keep.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _NOT_BEGUN = SequenceState(SequencePhase.QUEUED, computed_tokens=0)
 
 
 class DecodeExchange(Exchange):
-    """It begins before prefill gets the request. So without its claim, no transfer runs or will begin."""
+    """A request on its decode rank. It holds a claim from its creation until no transfer can run for it."""
 
     def __init__(self, engine: RankEngine, handoff_id: str, prefill_url: str) -> None:
         super().__init__(engine)
@@ -29,13 +32,13 @@ class DecodeExchange(Exchange):
         self._unused: list[Handoff] = []
         self._cache_counts: dict[str, dict[str, int]] = {}
         self._valid_s = math.inf
-        """The age of the exchange up to which prefill is known to hold the blocks."""
+        """The age of the exchange, in seconds, up to which prefill is certain to hold the blocks."""
         self._renewal_s = 0.0
         self._has_handoffs = asyncio.Event()
         claims.add_claim(handoff_id)
 
     def take_handoffs(self, body: bytes) -> bytes:
-        """Return the client's body, which follows them."""
+        """Store the handoffs from the first line of the relay's body, and return the rest: the client's body."""
         line, _, body = body.partition(b"\n")
         self._unused = json.loads(line)
         for handoff in self._unused:
@@ -59,7 +62,7 @@ class DecodeExchange(Exchange):
         return SequenceChanges(handoff["params"], cache_counts=self._cache_counts[prompt])
 
     async def watch(self) -> None:
-        """Decode does not notice if prefill has reused the blocks, so the attempt must end before it reads them."""
+        """Interrupt the attempt if prefill's lease runs out while a sequence still waits for its blocks."""
         await self._has_handoffs.wait()
         transfers = asyncio.create_task(self._watch_transfers())
         try:
@@ -71,7 +74,10 @@ class DecodeExchange(Exchange):
             transfers.cancel()
 
     async def _watch_transfers(self) -> None:
-        """Return when all blocks have arrived, or prefill has lost some, as in a restart."""
+        """Poll prefill's claim until all blocks have arrived, and extend the lease while prefill confirms it.
+
+        Interrupt the attempt if prefill has lost blocks that are still needed, as in a restart.
+        """
         began_at = time.monotonic()
         was_reachable = False
         while not self.interruption:
@@ -97,7 +103,10 @@ class DecodeExchange(Exchange):
                     return
 
     async def settle(self) -> None:
-        """The scheduler keeps an aborted sequence until its transfer has ended on all workers."""
+        """Remove the claim once the scheduler has no transfer left for this request.
+
+        The scheduler keeps an aborted sequence until its transfer has ended on all workers.
+        """
         began_at = time.monotonic()
         while self.awaited_ids:
             states = await self._engine.describe(list(self.awaited_ids))

@@ -1,4 +1,4 @@
-"""What an exchange needs from the engines of its server. vLLM and the fake vLLM each implement it."""
+"""The interface through which the middleware queries and controls engines. vLLM and the fake vLLM implement it."""
 
 from __future__ import annotations
 
@@ -17,9 +17,14 @@ class SequencePhase(Enum):
 
 @dataclass(frozen=True)
 class SequenceState:
+    """The state of one sequence (one prompt, or one of its choices) in an engine's scheduler."""
+
     phase: SequencePhase
     computed_tokens: int
-    """For a running sequence, this includes those ahead of it, which may use up the budget of each step."""
+    """The number of computed tokens, whose change shows progress.
+
+    For a running sequence, it includes the tokens of those ahead of it, which may use up the budget of each step.
+    """
     awaits_grammar: bool = field(default=False, compare=False)
 
 
@@ -32,14 +37,19 @@ class BlockLease:
 
 
 class RankEngine(Protocol):
+    """The engines behind one API server."""
+
     async def describe(self, request_ids: list[str]) -> dict[str, SequenceState] | None:
-        """Return the states of those that a scheduler knows. None if an engine is dead or lacks the plug-in."""
+        """Return the state of each sequence that a scheduler has.
+
+        Return None if an engine is dead or lacks the plug-in.
+        """
 
     def list_unfinished(self, request_ids: list[str]) -> list[str]:
-        """Return those for which the API server expects further output."""
+        """Return the IDs of the sequences for which the API server expects further output."""
 
     async def abort(self, request_ids: list[str]) -> None:
-        """End those that have not finished. A transfer that has begun goes on."""
+        """Abort the sequences that have not finished. A KV transfer that has begun continues."""
 
     async def release(self, params: Mapping[str, Any]) -> None:
         """Free the blocks of a prompt that this rank has computed."""
@@ -47,4 +57,7 @@ class RankEngine(Protocol):
     def read_lease(self, params: Mapping[str, Any]) -> BlockLease: ...
 
     def can_hold(self, prompts: list[tuple[str, int]]) -> bool:
-        """Return whether these prompts fit into the KV cache together. Each has its identity and its length."""
+        """Return whether the prompts fit into the KV cache together.
+
+        Each is a pair of its identity and its length.
+        """

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 
 MAX_DRIFT = 0.0002
-"""By this share, the clocks of two machines may differ in speed. It makes an old limit less useful."""
+"""The relative difference in speed that the clocks of two machines may have. It loosens an old limit."""
 
 
 class EngineClock:
@@ -24,7 +24,10 @@ class EngineClock:
         self._measured_at = 0.0
 
     def convert_finish(self, timestamp: float, submitted_at: float) -> float:
-        """Return the earliest time at which the engine can have finished a sequence, and record what that shows."""
+        """Return the earliest time on the server's clock at which the engine can have finished a sequence.
+
+        `timestamp` is on the engine's clock. Each call also refines the limit for the difference between the clocks.
+        """
         drift_s = MAX_DRIFT * abs(timestamp - self._measured_at)
         self._max_lead_s = min(self._max_lead_s + drift_s, timestamp - submitted_at)
         self._measured_at = timestamp

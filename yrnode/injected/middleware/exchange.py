@@ -1,4 +1,4 @@
-"""One request of a relay inside a rank, with the sequences that the engine computes for it."""
+"""An exchange is one attempt of a relay inside a rank, with the sequences that the engine computes for it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _TASKS: set[asyncio.Task[None]] = set()
 
 @dataclass(frozen=True)
 class PromptSource:
-    """What the token IDs of a sequence's prompt do not show."""
+    """The properties of a sequence's prompt that its token IDs do not show."""
 
     index: int | None = None
-    """Its position among the prompts of the request. With a single prompt, it may be any number."""
+    """The prompt's position among those of the request. With a single prompt, it may be any number."""
     has_other_inputs: bool = False
-    """It has media or embeddings, so a prompt with the same token IDs may have other KV blocks."""
+    """Whether the prompt has media or embeddings, so that equal token IDs may give different KV blocks."""
     embeddings: int = 0
     """The length of a prompt that is given as embeddings, and may have no token IDs."""
 
@@ -35,37 +35,42 @@ _ONLY_TOKENS = PromptSource()
 
 @dataclass(frozen=True)
 class SequenceChanges:
-    """What is changed in a sequence on its way to the engine."""
+    """The changes that are applied to a sequence before the engine gets it."""
 
     params: dict[str, Any] | None = None
-    """Replaces `kv_transfer_params`."""
+    """The new `kv_transfer_params` of the sequence, or None to leave the sequence unchanged."""
     is_prompt_only: bool = False
     cache_counts: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class SequenceOutput:
+    """The parts of an engine's output for one sequence that an exchange reads."""
+
     has_tokens: bool
     is_preempted: bool = False
     params: dict[str, Any] | None = None
     cache_counts: dict[str, int] = field(default_factory=dict)
     timestamp: float | None = None
-    """When the engine has made it, by the monotonic clock of the engine's machine."""
+    """When the engine produced the output, by the monotonic clock of the engine's machine."""
 
 
 class Exchange:
-    """The server enters it while it handles the request."""
+    """Tracks the sequences of one relayed request, so that they can be watched and aborted.
+
+    It is a context manager, which the server enters while it handles the request.
+    """
 
     def __init__(self, engine: RankEngine) -> None:
         self.request_ids: list[str] = []
         self.awaited_ids: set[str] = set()
-        """The sequences that have no token yet."""
+        """The IDs of the sequences that have not produced a token yet."""
         self.interruption: Interruption | None = None
-        """If it is set, the relay gets it in place of the rest of the answer."""
+        """Why the rank has ended the attempt, or None. The relay gets it in place of the rest of the response."""
         self.receiving_obstacle = Obstacle.LOAD
-        """What a sequence waits for while a connector loads its blocks."""
+        """The obstacle to report if a sequence stalls while a connector loads its blocks."""
         self.is_overdue = False
-        """A sequence has not moved for the stall limit, although it is not queued."""
+        """Whether a sequence has made no progress for the stall limit, although it is not queued."""
         self.journal: StreamJournal | None = None
         self._engine = engine
         self._began_at = time.monotonic()
@@ -87,7 +92,10 @@ class Exchange:
     def add_sequence(
         self, request_id: str, tokens: Sequence[int], source: PromptSource = _ONLY_TOKENS
     ) -> SequenceChanges:
-        """Call this just before the engine gets the sequence. After an exception, the engine must not get it."""
+        """Register a sequence just before the engine gets it, and return the changes to apply to it.
+
+        If this raises, the engine must not get the sequence.
+        """
         changes = self.prepare_sequence(request_id, tokens, source)
         if self._is_closed or self.interruption:
             raise RuntimeError("the relay's attempt has ended")
@@ -102,18 +110,22 @@ class Exchange:
         return SequenceChanges()
 
     def check_prompt_scores(self) -> None:
-        """Call this first for a sequence that has logprobs of its prompt, which a handoff drops. It may raise."""
+        """Record that the request has prompt logprobs, which a handoff drops.
+
+        Call this before `add_sequence`. A subclass may raise to refuse the request.
+        """
         self._drops_prompt_scores = True
 
     def _identify_prompt(self, tokens: Sequence[int]) -> str:
-        """Return `prompt` of the sequence's handoff.
+        """Return the checksum by which decode finds the handoff for a prompt.
 
-        A decode rank of 0.5.0 would return uninitialized memory as the logprobs, so it must not find such a handoff.
+        It differs if the prompt's logprobs are dropped. A decode rank of 0.5.0 would return uninitialized memory as
+        the logprobs, so it must not find such a handoff.
         """
         return hash_prompt(tokens) + (" unscored" if self._drops_prompt_scores else "")
 
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
-        """Call this for the first tokens of a sequence and for its end, before the server sees them."""
+        """Record the first tokens of a sequence or its end, before the API server processes that output."""
         if output.has_tokens:
             self.awaited_ids.discard(request_id)
         if output.is_preempted:
@@ -125,10 +137,13 @@ class Exchange:
             _start_task(self._engine.abort(self.request_ids))
 
     async def watch(self) -> None:
-        """Runs beside the request."""
+        """Monitor the request while it runs.
+
+        A subclass overrides this; the task is cancelled at the request's end.
+        """
 
     async def settle(self) -> None:
-        """Runs after the request."""
+        """Clean up after the request has ended and its sequences are aborted. A subclass overrides this."""
 
     async def _finish(self) -> None:
         try:
@@ -144,7 +159,10 @@ BY_REQUEST_ID: dict[str, Exchange] = {}
 
 
 async def pause_since(began_at: float) -> None:
-    """Pause within a wait that polls. The pauses grow, because a queue may have hundreds of requests."""
+    """Sleep between two polls of a wait that began at `began_at`.
+
+    The pauses grow with the wait, because a queue may have hundreds of requests.
+    """
     waited_s = time.monotonic() - began_at
     await asyncio.sleep(min(max(MIN_POLL_PERIOD_S, waited_s / 10), MAX_POLL_PERIOD_S))
 

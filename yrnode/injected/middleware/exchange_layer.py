@@ -1,4 +1,4 @@
-"""The outer layer of the middleware: it runs vLLM's application within an exchange, and answers for the claims."""
+"""The outer layer of the middleware: run each relayed request in an `Exchange`, and serve the `/yrnode/` routes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from yrnode.injected.middleware.stalls import NAME_HEADER
 from yrnode.injected.middleware.vllm_engine import CURRENT_EXCHANGE, HookedEngine
 
 _UNSUPPORTED_FIELDS = ("use_beam_search", "background", "previous_response_id")
-"""With these, decode would make sequences that prefill cannot know, or after the request's end."""
+"""The request fields that are refused with prefill/decode disaggregation.
+
+With them, decode would create sequences that prefill has not computed, or create them after the request's end.
+"""
 _CHAT_PATHS = ("/chat/completions", "/chat/completions/batch", "/invocations")
 
 
@@ -31,7 +34,7 @@ class ExchangeLayer:
         self._engine: HookedEngine | None = None
         self._streams = sent_streams.SentStreams()
         self._defect = ""
-        """Why the hook does not fit this vLLM."""
+        """Why the engine hook could not be installed in this vLLM, or an empty string."""
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         # The next request of a connection may inherit the context of this one.
@@ -104,7 +107,10 @@ class ExchangeLayer:
                 await self._run_prefill(exchange, scope, receive, send)
 
     async def _run_prefill(self, exchange: PrefillExchange, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer with the handoffs, or with vLLM's own answer to a request that has none."""
+        """Run the request, and respond with its handoffs.
+
+        A request without any gets an error or vLLM's own response.
+        """
         answer: list[Message] = []
 
         async def keep(message: Message) -> None:
@@ -130,7 +136,11 @@ class ExchangeLayer:
                 await send(message)
 
     async def _run_interruptibly(self, exchange: Exchange, scope: Message, receive: Receive, send: Send) -> None:
-        """vLLM reports an aborted answer as a success, so nothing of it is sent after an interruption."""
+        """Run the request.
+
+        After an interruption, send its reason in place of the rest of the response. vLLM itself would report the
+        aborted response as a success.
+        """
         start: Message | None = None
 
         # A coroutine of its own would cost time for each chunk.
@@ -162,7 +172,7 @@ def _find_refusal(body: bytes) -> str:
 
 
 def _is_plain_echo(path: str, body: bytes) -> bool:
-    """Whether this is a chat with `echo` that needs no logprobs of its prompt, which vLLM computes anyway."""
+    """Return whether this is a chat with `echo` that needs no prompt logprobs, which vLLM computes anyway."""
     with contextlib.suppress(ValueError, RecursionError, AttributeError):
         if path.endswith(_CHAT_PATHS) and b'"echo"' in body and (fields := json.loads(body)).get("messages"):
             # The stream of a chat has only the logprobs of its output.
@@ -172,7 +182,11 @@ def _is_plain_echo(path: str, body: bytes) -> bool:
 
 
 def _turn_off_stream_and_store(path: str, body: bytes) -> bytes:
-    """Without a stream, every error has its status. The last of two equal keys counts, which saves parsing."""
+    """Return the body for prefill, with `stream` and `store` turned off.
+
+    Without a stream, every error has its HTTP status. The keys are appended, because the last of two equal keys
+    counts, which saves parsing.
+    """
     added = b',"stream":false' if b'"stream"' in body else b""
     if b'"stream_options"' in body:
         added += b',"stream_options":null'

@@ -30,7 +30,7 @@ NIXL_MODULES = tuple(
     f"vllm.distributed.kv_transfer.kv_connector.v1.{name}"
     for name in ("nixl_connector", "nixl.worker", "nixl.base_worker")
 )
-"""Those with the worker's class in vLLM 0.18, in 0.23, and since then."""
+"""The modules that define NIXL's worker class in vLLM 0.18, in 0.23, and in later releases."""
 _REPORT_METHOD = "get_block_ids_with_load_errors"
 _FAILED_REQUESTS: queue.SimpleQueue[str] = queue.SimpleQueue()
 
@@ -63,7 +63,10 @@ def _patch_mooncake(module: ModuleType) -> None:
 
 
 def _mark_failure(mark: Callable[..., None], thread: Any, request_id: str, _block_ids: object) -> None:
-    """The connector would report only the blocks of the first group, so it gets none."""
+    """Record a failed Mooncake transfer by its request ID, and pass no blocks to the connector's own method.
+
+    The connector would report only the blocks of the first KV cache group.
+    """
     _FAILED_REQUESTS.put(request_id)
     mark(thread, request_id, ([],))
 
@@ -77,13 +80,19 @@ def _transfer_blocks(transfer: Callable[..., Any], thread: Any, task: dict[str, 
 
 
 def _queue_transfer(add: Callable[..., None], thread: Any, request_id: str, *args: Any, **kwargs: Any) -> None:
-    """The connector tracks a request only later. If it failed at once, its end would be lost and its blocks held."""
+    """Make the connector track a request before its transfer is queued.
+
+    By itself it does so only later. If the transfer failed at once, its end would be lost and its blocks held.
+    """
     thread.task_tracker.add_req_to_process(request_id)
     add(thread, request_id, *args, **kwargs)
 
 
 def _patch_nixl(module: ModuleType) -> None:
-    """With several KV cache groups it reports no failure. Some pass only its log, and others only its handler."""
+    """Make NIXL's worker report failed transfers, which it does not do with several KV cache groups.
+
+    Some failures pass only its log method and others only its handler, so both are wrapped.
+    """
     for name in ("NixlConnectorWorker", "NixlBaseConnectorWorker"):
         worker = getattr(module, name, object)
         if worker.__module__ == module.__name__ and "_log_failure" in vars(worker) and not _reports_requests(worker):
@@ -119,7 +128,10 @@ def _patch_scheduler(module: ModuleType) -> None:
 def _handle_failures(
     handle_blocks: Callable[..., set[str]], scheduler: Any, failures: set[int | str], *args: Any, **kwargs: Any
 ) -> set[str]:
-    """Return the requests that vLLM shall end with an error. It frees their blocks when all workers are done."""
+    """Handle the reported block IDs and request IDs, and return the requests that vLLM must end with an error.
+
+    vLLM frees their blocks when all workers are done.
+    """
     request_ids = {each for each in failures if isinstance(each, str)}
     block_ids = failures - request_ids
     failed = handle_blocks(scheduler, block_ids, *args, **kwargs) if block_ids else set()
@@ -132,7 +144,10 @@ def _handle_failures(
 
 
 def _discard_transfers(scheduler: Any, request_ids: set[str]) -> set[str]:
-    """Apply `kv_load_failure_policy`. A request that no longer waits was cancelled, or has already failed."""
+    """Apply `kv_load_failure_policy` to the requests whose transfer has failed, and return those that must fail.
+
+    A request that no longer waits for its blocks is skipped: it was cancelled, or has already failed.
+    """
     known = (scheduler.requests[request_id] for request_id in request_ids if request_id in scheduler.requests)
     waiting = {each.request_id: each for each in known if each.status.name == "WAITING_FOR_REMOTE_KVS"}
     for request_id in waiting:

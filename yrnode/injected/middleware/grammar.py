@@ -1,4 +1,4 @@
-"""A plug-in of vLLM's engine: the grammar of a resumed request begins after its earlier tokens."""
+"""A plug-in of vLLM's engine: advance the structured-output grammar of a resumed request past its earlier tokens."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ EARLIER_COUNT = "yrnode_earlier_tokens"
 
 
 def _find_manager() -> Any:
-    """An import here would change the order in which vLLM and its platform patch each other."""
+    """Return vLLM's `StructuredOutputManager` class, or None if vLLM has not imported it.
+
+    An import here would change the order in which vLLM and its platform patch each other.
+    """
     return getattr(sys.modules.get("vllm.v1.structured_output"), "StructuredOutputManager", None)
 
 

@@ -1,10 +1,8 @@
 """What a relay, a prefill rank and a decode rank send each other for one request.
 
-    relay -> decode    the headers                      100 Continue, when decode has recorded its claim
-    relay -> prefill   the headers and the body         one line of JSON, with a `Handoff` for each sequence
-    relay -> decode    that line, and then the body     the answer
-
-Relays and ranks outlive upgrades, so keys and reasons may only be added.
+relay -> decode    the headers                      100 Continue, when decode has recorded its claim
+relay -> prefill   the headers and the body         one line of JSON, with a `Handoff` for each sequence
+relay -> decode    that line, and then the body     the response
 """
 
 from __future__ import annotations
@@ -14,16 +12,19 @@ from enum import Enum
 from typing import Any, TypedDict
 
 METHOD = "PATCH"
-"""A rank without this package rejects it with status 405, and so cannot take the body for an ordinary prompt."""
+"""The HTTP method of both stages' requests.
+
+A rank without this package rejects it with status 405, and so cannot take the body for an ordinary prompt.
+"""
 STAGE_HEADER = "x-yrnode-stage"
 ID_HEADER = "x-yrnode-handoff"
 PEER_HEADER = "x-yrnode-peer"
-"""The URL of the rank for the other stage."""
+"""The header with the URL of the rank that runs the other stage."""
 REQUEST_HEADERS = (STAGE_HEADER, ID_HEADER, PEER_HEADER)
 INTERRUPTION_HEADER = "x-yrnode-interruption"
 CONTENT_TYPE = "application/x-yrnode-handoffs"
 SCHEDULER_PATH = "/yrnode/scheduler"
-"""For the daemon. It has status 200 if the API server can query the schedulers of its engines."""
+"""The route with which the daemon checks that the API server can query its engines' schedulers (status 200)."""
 
 
 class HandoffStage(Enum):
@@ -32,7 +33,7 @@ class HandoffStage(Enum):
 
 
 class Interruption(Enum):
-    """Why a rank has ended an attempt, which the relay should begin again."""
+    """Why a rank has ended an attempt that the relay should repeat."""
 
     PREEMPTED = "preempted"  # decode is short of memory
     EXPIRED = "expired"  # prefill no longer holds the blocks, or soon will not
@@ -41,20 +42,31 @@ class Interruption(Enum):
 
 
 class Handoff(TypedDict):
+    """The data that decode needs to fetch the KV blocks of one prompt from prefill."""
+
     prompt: str
     """The checksum of the prompt's tokens."""
     index: int | None
-    """Tells apart the prompts of a request that have the same tokens. A prefill rank of 0.5.0 does not send it."""
+    """The prompt's position in the request, to distinguish equal tokens. A prefill rank of 0.5.0 does not send it."""
     params: dict[str, Any]
     """The connector's `kv_transfer_params`."""
     cache_counts: dict[str, int]
-    """The counts for `usage`. Decode's own ones would have every transferred token as cached."""
+    """Prefill's counts of cached tokens, for `usage`. Decode would count every transferred token as cached."""
     valid_s: float
-    """Until the connector frees the blocks, counted from the arrival of the request. So no clocks are compared."""
+    """The seconds for which prefill's blocks are safe to read.
+
+    They count from the request's arrival, so that no clocks of different machines are compared.
+    """
     renewal_s: float
-    """While the ranks reach each other, the connector's heartbeats keep at least this time left. 0 if it has none."""
+    """The seconds of the lease that the connector's heartbeats keep left while the ranks reach each other.
+
+    It is 0 for a connector without heartbeats.
+    """
 
 
 def hash_prompt(tokens: Sequence[int]) -> str:
-    """Python's hash of integers has no random seed, and needs no slow conversion into bytes."""
+    """Return a checksum of a prompt's tokens that is equal on all ranks.
+
+    Python's hash of integers has no random seed, and needs no slow conversion into bytes.
+    """
     return f"{len(tokens)}:{hash(tuple(tokens)):x}"

@@ -1,4 +1,4 @@
-"""Mark the events of one stream, and leave out those that its client has from an earlier rank.
+"""Add step marks to the events of a stream, and leave out the events that the client already has from another rank.
 
 A step mark is `[CHECKSUM, STEPS, FIELD...]`: the checksum of all events so far, the tokens of each step since the
 last mark, and the JSON fields with new random values, such as IDs and times. A replay gives its Nth random value the
@@ -23,7 +23,7 @@ _RANDOM_FIELD = re.compile(
     rb'("(?:(?:id|item_id|call_id|signature|system_fingerprint)": ?"[^"]*"|created(?:_at)?": ?\d+))'
 )
 _CACHE_COUNTS = re.compile(rb', ?"prompt_tokens_details": ?\{(?:[^{}]|\{[^{}]*\})*\}|"usage": ?\{"input_tokens".*')
-"""The parts of `usage` that depend on the rank's cache. Anthropic's `input_tokens` excludes the cached ones."""
+"""Matches the parts of `usage` that depend on the rank's cache. Anthropic's `input_tokens` is one of them."""
 _STEP_MARK = marks.format_mark(b"[%d,[%s]%s]")
 _NOT_REPLAYED = ("logprobs", "prompt_logprobs", "echo", "use_beam_search", "prompt_embeds")
 _STORE_VARIABLE = "VLLM_ENABLE_RESPONSES_API_STORE"
@@ -31,11 +31,14 @@ _DIFFERS = "the rank turns the same tokens into another answer"
 
 
 class RandomValues:
-    """Gives the random values of a stream the ones that its client knows, in the order of their first use."""
+    """Replaces the IDs, signatures and times of a resumed stream with those that the client already has.
+
+    The Nth distinct value of the new stream becomes the Nth one of the earlier stream.
+    """
 
     def __init__(self, earlier: list[list[Any]]) -> None:
         self.unmarked: list[str] = []
-        """The fields with values that no mark has yet."""
+        """The JSON fields with new random values, which the next mark must record."""
         text = ",".join(item for mark in earlier for item in mark if isinstance(item, str))
         values = (field.partition(b":")[2] for field in _RANDOM_FIELD.findall(text.encode()))
         self._earlier = iter(dict.fromkeys(values))
@@ -43,7 +46,7 @@ class RandomValues:
         self._last_span = self._last_span_for_client = self._last_span_without_values = b""
 
     def translate(self, event: bytes) -> tuple[bytes, bytes]:
-        """Return the event with the client's random values, and without any.
+        """Return two forms of the event: with the client's random values, and with none, for the checksum.
 
         Most events only repeat the span from the first to the last random field of the previous one. Replacing that
         costs a fraction of a search for all fields. Times and fingerprints never come without an ID.
@@ -73,19 +76,22 @@ class RandomValues:
 
 
 class StreamJournal:
+    """The resumption state of one stream in a rank: its earlier and new steps, and the checksum of its events."""
+
     def __init__(self, earlier: list[list[Any]], *, is_marked: bool) -> None:
         self.is_marked = is_marked
         self.earlier_steps: list[list[int]] = [step for mark in earlier for step in mark[1]]
         self.earlier_tokens = [token for step in self.earlier_steps for token in step]
         self.is_handed_off = False
-        """Only decode ranks of `kind: relay` can continue this stream."""
+        """Whether the request came through a handoff. Only decode ranks of `kind: relay` can then continue it."""
         self.refusal = ""
+        """Why this rank cannot continue the stream, or an empty string."""
         self.client_error = ""
         """Why vLLM has rejected the request before the engine got it, in one line."""
         self.is_aborted = False
         self.has_generation_error = False
         self.is_finished = False
-        """The engine gives no further step. The remaining events get the mark of the end together."""
+        """Whether the engine has produced its last step. The remaining events then share the mark `end`."""
         self._origin: list[int] = earlier[0][2] if earlier else []
         self._values = RandomValues(earlier)
         self._earlier_count = len(earlier)
@@ -99,12 +105,12 @@ class StreamJournal:
 
     @property
     def has_origin(self) -> bool:
-        """Whether there is an earlier prompt to compare with."""
+        """Whether the checksums of the weights and the prompt are set, from an earlier rank or by `set_prompt`."""
         return bool(self._origin)
 
     @property
     def mark_count(self) -> int:
-        """How many step marks it has produced or replayed."""
+        """The number of step marks that this rank has produced or replayed for the stream."""
         return self._count
 
     def set_prompt(self, tokens: Sequence[int]) -> None:
@@ -117,7 +123,7 @@ class StreamJournal:
         self._origin = origin
 
     def add_step(self, tokens: Sequence[int], finish_reason: str | None) -> None:
-        """Call this before the events of a new step."""
+        """Record the tokens of one engine step for the next mark. Call this before the step's events are sent."""
         if self._count < self._earlier_count and self.is_marked:
             self.refusal = _DIFFERS
         self._steps.append(b"[%d]" % tokens[0] if len(tokens) == 1 else b"%a" % list(tokens))
@@ -131,7 +137,7 @@ class StreamJournal:
         return marks.format_mark(marks.BEGIN if self.is_marked else marks.PLAIN, switch.read_identity()[0].encode())
 
     def mark(self, event: bytes) -> bytes:
-        """Return what is sent in place of the event."""
+        """Return the bytes to send for an event: usually the event and its mark, and nothing for a replayed event."""
         if self.refusal:
             return marks.format_mark(marks.REFUSE, self.refusal.encode())
         if self.client_error:
@@ -187,7 +193,10 @@ class StreamJournal:
 
 
 def take_ticket(body: Any, api: str = marks.COMPLETIONS) -> StreamJournal | None:
-    """Remove the ticket from a request, so that vLLM never logs it. None if it has none that this rank can use."""
+    """Remove the relay's ticket from a request body, so that vLLM never logs it, and return the stream's journal.
+
+    Return None if the body has no ticket that this rank can use.
+    """
     try:
         version, *earlier = json.loads(body[marks.ARGUMENTS].pop(marks.TICKET))
         if version != marks.VERSION or switch.is_off() or switch.is_off(api):
@@ -208,7 +217,10 @@ def _can_replay(body: dict[str, Any]) -> bool:
 
 
 def _can_replay_response(body: dict[str, Any]) -> bool:
-    """The tokens give back neither a stored conversation nor the results of tools that the server has called."""
+    """Return whether a stream of /v1/responses can be resumed from its tokens alone.
+
+    The tokens restore neither a stored conversation nor the results of tools that the server has called.
+    """
     is_stored = int(os.environ.get(_STORE_VARIABLE, "0")) and body.get("store", True)
     has_server_tools = any(tool.get("type") in marks.SERVER_TOOLS for tool in body.get("tools") or ())
     has_logprobs = "message.output_text.logprobs" in (body.get("include") or ())

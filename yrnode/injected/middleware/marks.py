@@ -1,14 +1,14 @@
-"""What a relay and a rank send each other through the router.
+"""The protocol with which a relay and a rank make a stream resumable, also through a router.
 
 A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step marks so far. A stream has SSE comments:
 
     : yr1 begin GROUP     a rank has the request, and can replay it
     : yr1 plain GROUP     a rank has the request, and sends no further marks
     : yr1 [...]           a step mark: the events before it can be replayed. Only ranks read its content
-    : yr1 end             the answer is complete. It precedes the last event, after which a proxy may stop
+    : yr1 end             the response is complete. It precedes the last event, after which a proxy may stop
     : yr1 refuse REASON   the stream cannot continue
     : yr1 invalid TEXT    vLLM has rejected the request after the headers of its stream
-    : yr1 fail            the engine has ended this request with an error, whatever the following events say
+    : yr1 fail            the engine has ended this request with an error, whatever the following events contain
     : yr1 interrupt WHY   the rank has ended this attempt, and the relay should begin another one
 
 A rank rejects the tickets of another VERSION, so marks are only extended in ways that earlier releases ignore.
@@ -41,18 +41,21 @@ CLOSING_EVENTS = (
     b"event: response.failed\n",
     *ERROR_EVENTS,
 )
-"""How the events begin that end an answer."""
+"""The prefixes of the events that end a response."""
 COMPLETIONS = "/completions"
 MESSAGES = "/messages"
 RESPONSES = "/responses"
 APIS = (COMPLETIONS, MESSAGES, RESPONSES)
-"""The APIs whose streams can continue, by the end of their paths."""
+"""The path suffixes of the APIs whose streams can be resumed."""
 SERVER_TOOLS = ("mcp", "web_search_preview", "code_interpreter", "container")
-"""The types of the tools that vLLM calls itself, in a request for a response."""
+"""The types of the tools that vLLM calls itself in a request to /v1/responses."""
 ARGUMENTS = "vllm_xargs"
 TICKET = "yrnode_ticket"
 GUARD = "yrnode_needs_replay"
-"""Its value is invalid for vLLM, so a rank that would ignore the earlier steps rejects the request."""
+"""A key of `vllm_xargs` that accompanies a ticket with earlier steps.
+
+Its value is invalid for vLLM, so a rank that would ignore the earlier steps rejects the request.
+"""
 _SERVER_ERROR = re.compile(
     rb'(?:event: error\n)?data: ?\{(?:"type": ?)?"error".*'
     rb'(?:"code": ?5\d\d|"type": ?"(?:api|internal|overloaded|server)_error"|"type": ?"InternalServerError")'
@@ -69,7 +72,7 @@ def format_mark(*words: bytes) -> bytes:
 
 
 def create_ticket(steps: bytes | bytearray = b"") -> dict[str, Any]:
-    """`steps`: the step marks, each after a comma."""
+    """Return the entries of `vllm_xargs` that carry a ticket. `steps` has the step marks, each after a comma."""
     return {TICKET: f"[{VERSION}{steps.decode()}]", **({GUARD: {}} if steps else {})}
 
 

@@ -20,13 +20,18 @@ from yrnode.injected.middleware.vllm_engine import CURRENT_EXCHANGE
 
 
 class Resumption(ExchangeLayer):
-    """Both layers. Only the inner one can be switched off."""
+    """The class that `--middleware` names: the exchange layer around the replay layer.
+
+    Only the replay layer can be switched off.
+    """
 
     def __init__(self, app: Application) -> None:
         super().__init__(_ReplayLayer(app))
 
 
 class _ReplayLayer:
+    """The inner layer of the middleware: it marks the stream of a request with a ticket, and replays its steps."""
+
     def __init__(self, app: Application) -> None:
         self._app = app
         self._engine: Any = None
@@ -55,7 +60,11 @@ class _ReplayLayer:
             await answer.send({"type": "http.response.body"})
 
     def _create_replay(self, scope: Message, message: Message) -> Replay | None:
-        """Also removes a ticket with earlier steps from the message. An empty one is not worth encoding it again."""
+        """Return the `Replay` for a request with a usable ticket, or None.
+
+        A ticket with earlier steps is removed from the message. An empty one stays, which saves encoding the body
+        again.
+        """
         if marks.TICKET.encode() not in message.get("body", b""):
             return None
         has_steps = marks.GUARD.encode() in message["body"]
@@ -82,7 +91,7 @@ class _ReplayLayer:
 
 
 class _MarkedAnswer:
-    """Passes the messages of one answer through its journal."""
+    """Sends one response, and lets its journal add the marks if it is a stream."""
 
     def __init__(self, send: Send, journal: StreamJournal) -> None:
         self.is_stream = False

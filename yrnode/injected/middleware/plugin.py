@@ -1,4 +1,4 @@
-"""The entry point that vLLM calls in each process of a rank. It also lets the API server ask the scheduler."""
+"""The plug-in that vLLM loads in each process of a rank: it installs the patches, and a query of the scheduler."""
 
 from __future__ import annotations
 
@@ -27,18 +27,27 @@ def register() -> None:
 
 
 def reaches_engines(vllm_config: Any) -> bool:
-    """`VLLM_PLUGINS` may exclude the plug-in, and Ray starts engines without it."""
+    """Return whether the engines have loaded this plug-in.
+
+    `VLLM_PLUGINS` may exclude the plug-in, and Ray starts engines without it.
+    """
     return _REGISTERED.is_set() and vllm_config.parallel_config.data_parallel_backend != "ray"
 
 
 def _add_method() -> None:
-    """An import here would change the order in which vLLM and its platform patch each other."""
+    """Add `describe_sequences` as a method to vLLM's `EngineCore`, if vLLM has imported that class.
+
+    An import here would change the order in which vLLM and its platform patch each other.
+    """
     if engine_class := getattr(sys.modules.get("vllm.v1.engine.core"), "EngineCore", None):
         setattr(engine_class, DESCRIBE_METHOD, describe_sequences)
 
 
 def describe_sequences(core: Any, request_ids: list[str]) -> dict[str, tuple[str, int, bool]]:
-    """Return the fields of `SequenceState`. The engine calls this between two steps, and survives an exception."""
+    """Return the fields of a `SequenceState` for each of the requests that the scheduler has.
+
+    The engine calls this between two steps, and survives an exception.
+    """
     scheduler = core.scheduler
     known = (scheduler.requests[request_id] for request_id in request_ids if request_id in scheduler.requests)
     totals = _accumulate_running(scheduler)
@@ -62,7 +71,10 @@ def _accumulate_running(scheduler: Any) -> dict[str, int]:
 
 
 def _awaits_grammar(request: Any) -> bool:
-    """The status does not show this, because it changes only when the request's turn comes."""
+    """Return whether the request's grammar is still being compiled.
+
+    vLLM's status does not show this, because it changes only when the request's turn comes.
+    """
     compilation = getattr(getattr(request, "structured_output_request", None), "_grammar", None)
     return isinstance(compilation, Future) and not compilation.done()
 

@@ -1,4 +1,4 @@
-"""Keep a preempted response from a proxy, which would continue it from its text, and thus with another prompt.
+"""Withhold a preempted response from a proxy, which would continue it from its text, and thus with another prompt.
 
 This reads only what the proxy would read. So it needs no hook in the engine, and also works while resumption is off.
 """
@@ -11,19 +11,19 @@ from yrnode.injected.middleware import marks
 from yrnode.injected.middleware.asgi import Message, Send, begins_event_stream
 
 STOP_REASON = "recomputed"
-"""With this reason, the recompute scheduler of a full decode rank returns a request to the router."""
+"""The `stop_reason` with which the recompute scheduler of a full decode rank returns a request to the router."""
 _PREEMPTED = re.compile(rb'"stop_reason": ?"%s"' % STOP_REASON.encode())
 
 
 def withhold_preempted(send: Send, request_body: bytes) -> Send:
-    """Wrap `send` if the request has come from a relay and through prefill."""
+    """Return a `send` that withholds a preempted response, if the request came from a relay through prefill."""
     if marks.TICKET.encode() in request_body and b'"do_remote_prefill"' in request_body:
         return _WatchedResponse(send).send
     return send
 
 
 class _WatchedResponse:
-    """After a preemption, a stream ends without its last events, and any other response gets status 503."""
+    """Sends a response unless it is preempted. A stream then loses its last events, and others get status 503."""
 
     def __init__(self, send: Send) -> None:
         self._send = send

@@ -1,4 +1,27 @@
-"""The prefill stage of a request: compute its prompts, and own their blocks until they are freed."""
+"""The prefill stage of a request: compute its prompts, and own their KV blocks until they are freed.
+
+Prefill's connector normally frees the blocks when decode has fetched them. If the request ends before that, they
+would stay allocated until the connector's timeout (the lease), so this module releases them. Prefill then reuses
+them for other prompts. Decode cannot notice that, and would return a wrong response with status 200.
+
+Invariant: this module releases blocks only when no decode rank is reading them, and none will begin to.
+
+Decode creates its claim (`claims.py`) before prefill gets the request. It removes the claim only when the request
+has ended and its scheduler has no transfer left for it (`decode.py`). So a missing claim is proof, and the rule
+needs neither a timer nor a living relay. While its scheduler still holds blocks, prefill polls:
+
+    observation                                                       action
+    the handoffs were never returned, or there is no decode rank      release
+    decode responds that it has no claim                              release
+    decode is unreachable, and the daemon reports its processes gone  release
+    decode is unreachable without that report                         keep: its workers may still read
+    decode has the claim, or gives no valid response                  keep
+    prefill's own scheduler cannot be queried                         keep
+
+The connector frees kept blocks when their lease ends, whatever decode does. So decode guards that case itself: it
+submits no sequence with an expired handoff, and interrupts an attempt that still waits for blocks shortly before
+the lease ends. The relay then repeats both stages.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +39,16 @@ from yrnode.injected.middleware.exchange import Exchange, PromptSource, Sequence
 from yrnode.injected.middleware.handoffs import Handoff
 
 USABLE_LEASE = 0.9
-"""The rest of the connector's timeout is left for an abort to reach decode's scheduler."""
+"""The share of the connector's timeout that decode may use. The rest lets an abort reach its scheduler."""
 RENEWED_LEASE = 0.4
-"""A heartbeat leaves two thirds of the lease, and comes after each sixth."""
+"""The share of a renewed lease on which decode may rely after prefill has confirmed its claim.
+
+The connector's heartbeat comes after each sixth of the lease, and leaves two thirds of it.
+"""
 _NO_SCORES = "decode does not compute the prompt, and so has no logprobs for it; remove prompt_logprobs and echo"
 _TOO_LARGE = "the sequences of this request do not fit into prefill's KV cache together; send them separately"
 _CLOCKS: defaultdict[tuple[object, object], EngineClock] = defaultdict(EngineClock)
-"""By the host and the ID of each engine of this server."""
+"""The clock of each engine of this server, by the engine's host and ID."""
 
 
 @dataclass(frozen=True)
@@ -34,19 +60,19 @@ class _Prompt:
 
     @property
     def content(self) -> str:
-        """It is equal only for sequences that are known to have the same KV blocks."""
+        """A key that is equal only for sequences that are certain to have the same KV blocks."""
         return f"{self.checksum} {self.source.index}" if self.source.has_other_inputs else self.checksum
 
 
 class PrefillExchange(Exchange):
-    """Without `decode_url`, no rank will fetch the blocks, so they are released at once."""
+    """A request on its prefill rank. Without `decode_url`, no rank will fetch its blocks, so they are released."""
 
     def __init__(self, engine: RankEngine, handoff_id: str, decode_url: str) -> None:
         super().__init__(engine)
         self.refusal = ""
-        """Why no prefill rank can take the request."""
+        """Why the request gets status 400, as it would on every prefill rank, or an empty string."""
         self.may_drop_prompt_scores = False
-        """The client has not asked for the logprobs of its prompt, although vLLM may compute them."""
+        """Whether the client can do without the prompt's logprobs, although vLLM may compute them."""
         self._handoff_id = handoff_id
         self._decode_url = decode_url
         self._prompts: dict[str, _Prompt] = {}
@@ -65,14 +91,17 @@ class PrefillExchange(Exchange):
         return SequenceChanges({"do_remote_decode": True, "do_remote_prefill": False}, is_prompt_only=True)
 
     def check_prompt_scores(self) -> None:
-        """Refuse a request whose client needs them."""
+        """Raise ValueError if the client needs the prompt's logprobs, which decode cannot return."""
         if not self.may_drop_prompt_scores:
             self.refusal = _NO_SCORES
             raise ValueError(self.refusal)
         super().check_prompt_scores()
 
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
-        """It also comes after the end of the request, if the engine has finished just before the abort."""
+        """Create the handoff of a sequence whose prompt is computed.
+
+        This may be called after the request's end, if the engine has finished just before the abort.
+        """
         super().record_output(request_id, output)
         transfer = output.params or {}
         if transfer.get("do_remote_prefill") and transfer.get("remote_block_ids"):
@@ -97,11 +126,12 @@ class PrefillExchange(Exchange):
         return bool(self._handoffs) and len(self._handoffs) == len(self._prompts)
 
     def hand_over(self) -> bytes:
-        """Return the answer for the relay. From now on, decode may read the blocks."""
+        """Return the handoffs as the response body for the relay. From now on, decode may read the blocks."""
         self._is_handed_over = True
         return json.dumps([self._handoffs[request_id] for request_id in self.request_ids]).encode() + b"\n"
 
     async def settle(self) -> None:
+        """Release the blocks that decode has abandoned, and then remove this rank's claim."""
         try:
             for request_id in await self._wait_for_abandoned():
                 await self._engine.release(self._handoffs[request_id]["params"])
@@ -109,7 +139,7 @@ class PrefillExchange(Exchange):
             claims.remove_claim(self._handoff_id)
 
     async def _wait_for_abandoned(self) -> list[str]:
-        """Return the sequences whose blocks decode will not free. Usually the connector has freed all of them."""
+        """Wait until the blocks are freed or decode cannot read them. Return the sequences that still hold any."""
         began_at = time.monotonic()
         is_abandoned = False
         while self.request_ids:

@@ -1,4 +1,4 @@
-"""Give the engine a prompt with the earlier tokens, and pass their steps through vLLM's detokenizer and parsers.
+"""Resume a stream: append its earlier tokens to the prompt, and replay them through the detokenizer and parsers.
 
 The API server keeps the original request, so token counts, stop strings and split characters stay right.
 """
@@ -21,7 +21,7 @@ _NOT_RESUMABLE = "the rank cannot resume a request with these parameters"
 
 
 class Replay:
-    """Of one request of a relay. Most have no earlier steps."""
+    """Resumes one request of a relay from its earlier steps, and records its new ones. Most have no earlier steps."""
 
     def __init__(
         self, engine: Any, journal: StreamJournal, describe_client_error: Callable[[Exception], str]
@@ -34,7 +34,7 @@ class Replay:
         self._stop_strings: list[str] = []
 
     def check_params(self, params: Any, *, moves_grammar: bool) -> None:
-        """End the marks of a stream that cannot continue with these sampling parameters."""
+        """Turn off the marks of a stream that could not be resumed with these sampling parameters."""
         journal = self.journal
         if not journal.is_marked:
             return
@@ -44,7 +44,10 @@ class Replay:
             journal.refusal = _NOT_RESUMABLE
 
     def extend_request(self, request: Any) -> Any:
-        """Return the request for the engine, or set the journal's refusal."""
+        """Return the engine's request with the earlier tokens added to its prompt.
+
+        If this rank cannot continue the stream, set the journal's refusal and return the request unchanged.
+        """
         journal = self.journal
         tokens = journal.earlier_tokens
         self._stop_strings = getattr(request.sampling_params, "stop", None) or []
@@ -72,7 +75,10 @@ class Replay:
         return request
 
     def record_new_prompt(self, request: Any) -> None:
-        """The checksum of a long prompt takes milliseconds, so this runs while the engine has the request."""
+        """Record the checksum of a new stream's prompt.
+
+        It takes milliseconds for a long prompt, so this runs when the engine already has the request.
+        """
         if self.journal.is_marked and not self.journal.has_origin:
             with switch.turning_off_at_errors():
                 self.journal.set_prompt(request.prompt_token_ids)
@@ -88,6 +94,7 @@ class Replay:
         )
 
     async def follow(self, outputs: AsyncGenerator[Any, None]) -> AsyncIterator[Any]:
+        """Yield the replayed outputs of the earlier steps, and then the engine's, which the journal records."""
         try:
             async with aclosing(outputs):
                 async for output in outputs:
@@ -127,7 +134,11 @@ class Replay:
 
 
 def _extend_prompt(request: Any, tokens: list[int]) -> None:
-    """A chat with embeddings has a row for each position, and a mask of the positions whose tokens count instead."""
+    """Append the tokens to the request's prompt.
+
+    A chat with embeddings also needs a row for each new position, and an entry in its mask of the positions that use
+    token IDs.
+    """
     request.prompt_token_ids = request.prompt_token_ids + tokens
     if (embeddings := request.prompt_embeds) is not None:
         request.prompt_embeds = embeddings.new_zeros((len(request.prompt_token_ids), embeddings.shape[1]))
@@ -136,7 +147,10 @@ def _extend_prompt(request: Any, tokens: list[int]) -> None:
 
 
 def _limit_cache_counts(output: Any) -> None:
-    """The engine counts the earlier tokens as a part of the prompt, but the client does not."""
+    """Cap an output's counts of cached tokens at the length of the client's prompt.
+
+    The engine counts the earlier tokens as a part of the prompt, but the client does not.
+    """
     left = len(output.prompt_token_ids)
     for name in CACHE_COUNTS:
         if count := getattr(output, name, None):
@@ -148,6 +162,7 @@ CURRENT: ContextVar[Replay | None] = ContextVar("replay", default=None)
 
 
 def hook_engine(engine: Any) -> None:
+    """Wrap vLLM's engine client, so that each request passes through its `Replay`, if it has one."""
     generate = engine.generate
     submit = engine.engine_core.add_request_async
     # Ray starts engines without the plug-in.

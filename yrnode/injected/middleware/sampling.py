@@ -20,11 +20,14 @@ RESUMABLE_FIELDS = frozenset(
         *("watermarking", "extra_args"),
     )
 )
-"""The fields of all supported releases that a resumed request may set. So a field of a later release prevents it."""
+"""The fields of `SamplingParams` that a resumable request may set.
+
+A request that sets any other field, such as one of a later release, is not resumed.
+"""
 
 
 def can_resume(params: Any) -> bool:
-    """Return whether all other fields have their defaults."""
+    """Return whether all fields outside `RESUMABLE_FIELDS` have their defaults."""
     for name, default in _read_other_defaults(params.__class__).items():
         value = getattr(params, name)
         # An array cannot be compared with None by `!=`.
@@ -35,7 +38,7 @@ def can_resume(params: Any) -> bool:
 
 @functools.cache
 def _read_other_defaults(kind: Any) -> dict[str, Any]:
-    """vLLM derives the private fields from the public ones."""
+    """Return the defaults of the public fields outside `RESUMABLE_FIELDS`. vLLM derives the private fields."""
     defaults = kind()
     public = (name for name in kind.__struct_fields__ if not name.startswith("_"))
     return {name: getattr(defaults, name) for name in public if name not in RESUMABLE_FIELDS}

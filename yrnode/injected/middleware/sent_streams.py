@@ -1,6 +1,6 @@
-"""Report how far a stream has come in this rank, so that a relay can tell a lost connection from a long wait.
+"""Report the progress of a stream in this rank, so that a relay can distinguish a lost connection from a long wait.
 
-Each API server process knows only its own streams. The relay repeats its question on new connections.
+Each API server process has only its own streams. The relay repeats its query on new connections.
 """
 
 from __future__ import annotations
@@ -15,32 +15,37 @@ from yrnode.injected.middleware.exchange import Exchange
 from yrnode.injected.middleware.stall_watch import read_limits
 
 ID_HEADER = "x-yrnode-stream"
-"""From the relay: a random ID of one attempt at a stream."""
+"""The header in which the relay sends a random ID for one attempt at a stream."""
 PATH = "/yrnode/streams/"
 CONTENT_TYPE = "application/x-yrnode-progress"
 MAX_ID_LENGTH = 64
-"""A relay of 0.5.0 passes on whatever a client sends in the header."""
+"""A longer stream ID is ignored, because a relay of 0.5.0 passes on whatever a client sends in the header."""
 KEPT_ENDS = 10_000
 
 
 class StreamProgress(TypedDict, total=False):
-    """The response of `PATH`, followed by an ID. It is empty if the process does not know the stream."""
+    """The response to a GET of `PATH` plus a stream ID. It is empty if this process does not have the stream."""
 
     marks: int
     """How many step marks the rank has produced, including those that it has replayed."""
     has_ended: bool
     stall_limit_s: float | None
-    """None while the daemon only observes the rank."""
+    """The rank's shortest limit for a stalled request, or None while the daemon only observes the rank."""
 
 
 class SentStreams:
+    """The running and the recently ended streams of one API server process, by their IDs."""
+
     def __init__(self) -> None:
         self._running: dict[str, Exchange] = {}
         self._ended: OrderedDict[str, None] = OrderedDict()
 
     @contextlib.contextmanager
     def include(self, exchange: Exchange, stream_id: str) -> Iterator[None]:
-        """`stream_id`: the value of `ID_HEADER`, or an empty string."""
+        """Track a stream while it runs, and then remember its end.
+
+        `stream_id` is the value of `ID_HEADER`, or empty.
+        """
         if not 0 < len(stream_id) <= MAX_ID_LENGTH:
             yield
             return

@@ -1,7 +1,7 @@
-"""A plug-in of prefill's scheduler: a hybrid model's prompt loses its last token before the prefix cache is asked.
+"""A plug-in of prefill's scheduler: remove the last token of a hybrid model's prompt before the prefix cache lookup.
 
-Decode computes that token. The Mooncake connectors of 0.23 and 0.26 remove it after the lookup, so the engine dies
-if all other tokens are cached. The retry of a failed transfer does that to each prompt of whole blocks and one token.
+Decode computes that token. The Mooncake connectors of 0.23 and 0.26 remove it after the lookup, so the engine dies if
+all other tokens are cached. The retry of a failed transfer does that to each prompt of whole blocks and one token.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ def register() -> None:
 
 
 def _patch_connector(module: ModuleType) -> None:
-    """0.18 shortens no prompt there, and 0.35 has a method of its own that does the same."""
+    """Make the Mooncake connector shorten a prompt on its arrival, in the releases that do it too late.
+
+    0.18 shortens no prompt there, and 0.35 has a method of its own that does the same.
+    """
     connector = module.MooncakeConnector
     shortens_prompts = hasattr(module.MooncakeConnectorScheduler, "_truncate_request_for_prefill")
     if shortens_prompts and _METHOD not in vars(connector):

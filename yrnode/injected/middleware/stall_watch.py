@@ -1,4 +1,4 @@
-"""Ask the scheduler about the relay's requests, report those that do not move, and end them at their limit."""
+"""Poll the scheduler for the relay's requests, report those without progress, and end them at their stall limit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from yrnode.injected.middleware.stalls import LIMITS_FILE, REPORT_PREFIX, Obstac
 
 PERIOD_S = 1.0
 MAX_ROUND_S = 5.0
-"""A longer round counts only so much, because no request moves during a long step or a freeze."""
+"""The most that one poll adds to a stall's duration, because no request advances in a long step or a freeze."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class _Stall:
 
 
 def find_obstacle(state: SequenceState | None, receiving: Obstacle) -> Obstacle | None:
-    """Return what holds an unfinished sequence up if its state stays the same, or None if it waits for its turn."""
+    """Return what blocks an unfinished sequence if its state stays the same, or None if it is merely queued."""
     if state is None or state.phase is SequencePhase.ENDED:
         return Obstacle.FORGOTTEN
     if state.phase is SequencePhase.RUNNING:
@@ -49,7 +49,7 @@ def read_limits() -> dict[str, float]:
 
 
 class StallWatch:
-    """Watches all requests of one API server with one question in each period."""
+    """Watches all relayed requests of one API server, with one query of the scheduler in each period."""
 
     def __init__(self, engine: RankEngine) -> None:
         self._engine = engine
@@ -60,7 +60,10 @@ class StallWatch:
 
     @contextlib.contextmanager
     def include(self, exchange: Exchange, name: str) -> Iterator[None]:
-        """`name`: the value of `NAME_HEADER`. Without one, no relay would repeat the request."""
+        """Watch a request while it runs.
+
+        `name` is the value of `NAME_HEADER`. A request without one is not watched, because no relay would repeat it.
+        """
         if name:
             self._names[exchange] = name
             if self._task is None or self._task.done():

@@ -1,4 +1,4 @@
-"""What a rank and its daemon exchange about requests that do not move, through files in the rank's run directory."""
+"""The files in a rank's run directory through which its daemon sets stall limits and reads the stalled requests."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ from enum import Enum
 from typing import NamedTuple
 
 NAME_HEADER = "x-yrnode-request"
-"""From a relay that will repeat the request if it is stuck: its fingerprint, a space, and its ID."""
+"""The header in which a relay names a request that it repeats if stuck: its fingerprint, a space, and its ID."""
 LIMITS_FILE = "stall-limits.json"
-"""From the daemon: the seconds after which a request is stuck, by the name of its `Obstacle`."""
+"""The file in which the daemon gives the seconds after which a request is stuck, for each `Obstacle` by name."""
 REPORT_PREFIX = "stalled-requests."
-"""From each API server, followed by its PID: the monotonic time of the report, and its `StalledRequest`s."""
+"""The name of an API server's report file, before its PID.
+
+The file has the monotonic time of the report, and its `StalledRequest`s.
+"""
 
 
 class Obstacle(Enum):
-    """Why a request does not move, although it is not queued. The values appear in the status."""
+    """Why a request makes no progress, although it is not queued. The values appear in the status."""
 
     FORGOTTEN = "unknown to the scheduler"
     SKIPPED = "admitted, but not computed"
@@ -31,8 +34,8 @@ class Obstacle(Enum):
 
 class StalledRequest(NamedTuple):
     fingerprint: str
-    """The hash of its body, which its repetitions and copies share."""
+    """The hash of the request's body, which its retries and copies share."""
     request_id: str
-    """Its name in the relay's log."""
+    """The request's ID in the relay's log."""
     obstacle: Obstacle
     stalled_s: float

@@ -1,4 +1,4 @@
-"""The files through which the daemon and the copy of this folder in a rank's working directory communicate."""
+"""The files in a rank's working directory with which the daemon configures the middleware or turns resumption off."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from pathlib import Path
 
 SETTINGS_FILE = "resumption.json"
 OFF_FILE = "resumption.off"
-"""Has the reason why the rank serves without resumption."""
+"""The file whose presence turns resumption off in the rank. It contains the reason."""
 ENDED_PEERS_FILE = "ended-peers"
-"""Lists the URLs of the decode ranks whose earlier processes are all gone."""
+"""The file in which the daemon lists the URLs of the decode ranks whose earlier processes are all gone."""
 _WORKING_DIR = Path(__file__).absolute().parents[2]
 _WEIGHTS = (".safetensors", ".bin", ".pt", ".gguf")
 _SAMPLE_BYTES = 4096
@@ -31,13 +31,16 @@ def is_off(api: str = "") -> bool:
 
 
 def list_ended_peers(written_after: float) -> list[str]:
-    """An earlier file is about earlier processes. Raises OSError."""
+    """Return the URLs in `ENDED_PEERS_FILE`. Raises OSError.
+
+    The list is empty if the file is older than `written_after`, because it is then about earlier processes.
+    """
     with (_WORKING_DIR / ENDED_PEERS_FILE).open() as file:
         return file.read().split() if os.fstat(file.fileno()).st_mtime > written_after else []
 
 
 def describe_error(error: Exception) -> str:
-    """The message of the error is left out, because it may quote a request."""
+    """Return the type and the source line of an exception. Its message is left out, as it may quote a request."""
     place = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__} in {Path(place.filename).name}:{place.lineno}"
 
@@ -49,7 +52,7 @@ def turn_off(error: Exception) -> None:
 
 @contextlib.contextmanager
 def turning_off_at_errors() -> Iterator[None]:
-    """An exception of this package must not reach vLLM."""
+    """Catch any exception of the block and turn resumption off, so that the exception does not reach vLLM."""
     try:
         yield
     except Exception as e:
@@ -69,7 +72,10 @@ def read_identity() -> tuple[str, int]:
 
 
 def sample_weights(model: str, revision: str) -> int:
-    """Paths and times of equal weights differ between machines, and reading all of them would take minutes."""
+    """Return a checksum of samples of the model's weight files, or of its name if it has no local files.
+
+    Paths and times of equal weights differ between machines, and reading all of them would take minutes.
+    """
     files = [path for path in (Path(model), *sorted(Path(model).glob("*"))) if path.suffix in _WEIGHTS]
     checksum = 0 if files else zlib.crc32(f"{model} {revision}".encode())
     for path in files:

@@ -1,4 +1,4 @@
-"""Connect the exchanges to vLLM's engine client, below its APIs."""
+"""Hook vLLM's engine client, so that an exchange gets its request's sequences and outputs, whatever the API."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ CURRENT_EXCHANGE: ContextVar[Exchange | None] = ContextVar("exchange", default=N
 CACHE_COUNTS = ("num_cached_tokens", "num_cache_creation_tokens")
 _PROMPT_SCORES = ("prompt_logprobs", "prompt_logprob_token_ids")
 _PROMPT_INDEX = re.compile(r"[-_]([0-9]{1,9})$")
-"""Each API with several prompts appends their index to the ID of the request."""
+"""Matches the prompt's index, which each API with several prompts appends to the request ID."""
 
 
 class HookedEngine:
-    """The `RankEngine` of vLLM. Create it before the hook of replays, so that it sees the extended prompts."""
+    """The `RankEngine` of vLLM. Create it before `replay.hook_engine` runs, so that it gets the extended prompts."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -127,9 +127,10 @@ class HookedEngine:
 
 
 def _count_cache_shards(parallel: Any) -> int:
-    """Prefill context parallelism shards the KV cache in vLLM 0.18 and 0.23, but not in 0.26 and 0.35.
+    """Return the number of workers over which context parallelism spreads the KV cache of a sequence.
 
-    The version of a build from source shows nothing, so this looks at the formula for the memory of a sequence.
+    Prefill context parallelism counts in vLLM 0.18 and 0.23, but not in 0.26 and 0.35. A build from source has no
+    usable version, so this inspects vLLM's formula for the memory of a sequence.
     """
     try:
         formula = sys.modules["vllm.v1.kv_cache_interface"].FullAttentionSpec.max_memory_usage_bytes
@@ -164,14 +165,20 @@ def _change_request(request: Any, changes: SequenceChanges) -> Any:
 
 
 def remove_stop_conditions(sampling: Any) -> None:
-    """A prefill that ends with a stop token keeps no blocks, and a grammar may allow no other token."""
+    """Remove the stop tokens and the grammar from the sampling parameters of a prefill.
+
+    A prefill that ends with a stop token keeps no blocks, and a grammar may allow no other token.
+    """
     sampling._eos_token_id = None
     sampling.stop_token_ids = []
     sampling.structured_outputs = None
 
 
 def _drop_prompt_scores(sampling: Any, state: Any) -> None:
-    """Decode does not compute the prompt, and would return uninitialized memory as its logprobs."""
+    """Turn off the prompt logprobs of a sequence.
+
+    Decode does not compute the prompt, and would return uninitialized memory as its logprobs.
+    """
     sampling.prompt_logprobs = None
     # vLLM bypasses its caches to compute them.
     sampling.skip_reading_prefix_cache = False
@@ -179,7 +186,10 @@ def _drop_prompt_scores(sampling: Any, state: Any) -> None:
 
 
 def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
-    """vLLM sets its own counts just before it makes the first output, and before 0.23 each one."""
+    """Make the outputs of a decode request report these counts of cached tokens, which are prefill's.
+
+    vLLM sets its own counts just before it makes the first output, and before 0.23 for each output.
+    """
     make_output = type(state).make_request_output
     # A reference cycle would keep the prompt in memory until the next garbage collection.
     get_state = weakref.ref(state)

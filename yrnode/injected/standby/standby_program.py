@@ -1,7 +1,7 @@
-"""Imports vLLM, waits, and becomes a rank: see `standby.py`. The rank's Python runs it, so it must not import yrnode.
+"""The program of a standby: import vLLM, wait for a start request, and become the rank. See `process/standby.py`.
 
 Arguments: its name, vLLM's module, vLLM's script (empty for `python -m`), and the source of `standby_template.py`.
-Standard input is a bound socket.
+Standard input is a bound socket. Marks are the environment variables by which yrnode recognizes its processes.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ LATE_MODULES = (
     "uvicorn.protocols.websockets.auto",
     "anyio._backends._asyncio",
 )
-"""The API server imports them after it has read its command line. Not every version has all of them."""
+"""The modules that the API server imports only after it has read its command line. Some releases lack some."""
 RESERVE_VARIABLE = "YRNODE_RESERVE"
-"""Its value reserves room in /proc/PID/environ for the rank's marks."""
+"""A variable whose blank value reserves room in /proc/PID/environ for the rank's marks."""
 ACCEPTED = b"accepted"
 DEVICE = re.compile(r"/dev/(davinci|nvidia)\d+")
 OOM_SCORE = Path("/proc/self/oom_score_adj")
@@ -62,7 +62,10 @@ def import_vllm(module: str) -> None:
 
 
 def reject_side_effects() -> None:
-    """The running rank needs its devices, and a child process would keep the standby's marks."""
+    """Exit if importing vLLM has opened an NPU or GPU, or started a process.
+
+    The running rank needs its devices, and a child process would keep the standby's marks.
+    """
     for fd in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             if DEVICE.fullmatch(path := os.readlink(f"/proc/self/fd/{fd}")):
@@ -78,7 +81,10 @@ def list_packages(directories: list[str]) -> set[Path]:
 
 
 def list_module_files(directories: list[str]) -> list[str]:
-    """Without those in directories that an import has added: PyTorch generates modules in a temporary one."""
+    """List the files of all imported modules, so that a later change of one can be detected.
+
+    Directories that an import has added to `sys.path` are left out: PyTorch generates modules in a temporary one.
+    """
     added = tuple(f"{directory}/" for directory in sys.path if directory not in directories)
     # Asking a lazy module for an attribute would import it.
     modules = (object.__getattribute__(m, "__dict__") for m in list(sys.modules.values()) if isinstance(m, type(sys)))
@@ -100,20 +106,23 @@ def overwrite_memory(start: int, end: int, words: list[str]) -> None:
 
 
 def read_addresses() -> list[int]:
-    """Where the command line begins and ends, and where the environment begins."""
+    """Return the memory addresses of the command line's start and end, and of the environment's start."""
     addresses = [int(field) for field in Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:48]]
     return addresses if all(addresses) else sys.exit("this kernel does not let a process change its marks")
 
 
 def show_command(name: str, argv: list[str]) -> None:
-    """Set what `ps` shows."""
+    """Overwrite the process name and the command line that `ps` shows."""
     start, end, _ = read_addresses()
     overwrite_memory(start, end, argv)
     Path("/proc/self/comm").write_text(name)
 
 
 def replace_marks(marks: dict[str, str]) -> None:
-    """Set them for child processes, and in /proc/PID/environ, which shows the memory of the first environment."""
+    """Replace the standby's marks with the rank's, for child processes and in /proc/PID/environ.
+
+    That file shows the memory of the initial environment, so this overwrites that memory.
+    """
     os.environ.update(marks)
     del os.environ[RESERVE_VARIABLE]
     start = read_addresses()[2]
@@ -128,7 +137,10 @@ def replace_marks(marks: dict[str, str]) -> None:
 
 
 def receive_request(listener: socket.socket) -> tuple[socket.socket, int, dict[str, Any]]:
-    """Return the connection, the rank's log and the request. An empty connection only tests whether this listens."""
+    """Wait for the daemon's start request, and return the connection, the rank's log descriptor and the request.
+
+    A connection without a descriptor only tests whether the standby listens.
+    """
     listener.listen()
     while True:
         connection, _ = listener.accept()
@@ -175,7 +187,7 @@ def wait_for_start(listener: socket.socket, module: str, script: str) -> None:
 
 
 def start_templates(source: str) -> str | None:
-    """See the function of this name in `standby_template.py`."""
+    """Execute the source of `standby_template.py`, and return the result of its `start_templates`."""
     names: dict[str, Any] = {"__name__": "standby_template"}
     exec(source, names)  # noqa: S102  yrnode's own source
     code: str | None = names["start_templates"]()

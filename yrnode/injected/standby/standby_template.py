@@ -1,7 +1,7 @@
-"""Spares the engines and workers of a rank their imports. It runs in a standby, so it must not import yrnode.
+"""Start the engines and workers of a rank as forks of an idle template process that has already imported vLLM.
 
-vLLM spawns them, because a copy of the running server could inherit an initialised device or the lock of a thread.
-A standby has neither. So before it runs vLLM, it forks a template, and a copy of that replaces each new interpreter:
+vLLM spawns them, because a copy of the running server could inherit an initialised device or the lock of a thread. A
+standby has neither. So before it runs vLLM, it forks a template, and a copy of that replaces each new interpreter:
 
     server ─┬─ template
             └─ engine ─┬─ template
@@ -29,7 +29,7 @@ from typing import Any
 
 ANSWER_TIMEOUT_S = 30.0
 LEVELS = 2
-"""Of processes that spawn others: the server and its engines."""
+"""The number of levels in the process tree that spawn others: the server and its engines."""
 MAX_DESCRIPTORS = 250
 PR_SET_CHILD_SUBREAPER = 36
 _SPAWN_FLAG = "--multiprocessing-fork"
@@ -37,7 +37,10 @@ _start_interpreter = multiprocessing.util.spawnv_passfds
 
 
 def start_templates() -> str | None:
-    """Return None in the caller. It returns again in each copy, with the code that the interpreter would run."""
+    """Fork a template process, and make multiprocessing spawn its processes as copies of that.
+
+    Like `os.fork`, this returns more than once: with None in the caller, and in each copy with the code to run.
+    """
     if problem := find_unsafe_state():
         print(f"yrnode: engines and workers import vLLM themselves: {problem}", flush=True)
         return None
@@ -59,7 +62,7 @@ def start_templates() -> str | None:
 
 
 def find_unsafe_state() -> str:
-    """Return what a copy would share with this process, or lack."""
+    """Return why forking this process is unsafe, such as a thread or an open file, or an empty string."""
     # Libraries that are prepared for a fork, such as OpenBLAS, end their threads in it.
     if (pid := os.fork()) == 0:
         os._exit(0)
@@ -83,7 +86,10 @@ class Template:
         self._lock = threading.Lock()
 
     def spawn_process(self, path: Any, args: Any, passfds: Sequence[int]) -> int:
-        """Takes the place of the function with which multiprocessing starts an interpreter."""
+        """Start a process as a copy of the template if that is safe, else as a new interpreter, and return its PID.
+
+        This replaces multiprocessing's `spawnv_passfds`.
+        """
         if os.getpid() == self._owner and args[-1] == _SPAWN_FLAG and os.fsdecode(path) == sys.executable:
             # An import may have read any of them, such as PYTORCH_NPU_ALLOC_CONF.
             changed = {name for name, _ in os.environ.items() ^ self._variables.items()}
@@ -116,7 +122,7 @@ class Template:
 
 @contextlib.contextmanager
 def adopt_orphans() -> Iterator[None]:
-    """Meanwhile, a descendant whose parent exits becomes a child of this process."""
+    """Make this process a subreaper during the block: a descendant whose parent exits becomes its child."""
     prctl = ctypes.CDLL(None, use_errno=True).prctl
     if prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "prctl failed")
@@ -127,7 +133,10 @@ def adopt_orphans() -> Iterator[None]:
 
 
 def serve_requests(connection: socket.socket) -> tuple[str, list[int]]:
-    """Returns only in a copy, with its code and its pipes. The template exits when its parent has exited."""
+    """Run the template: fork a copy for each request, and exit when the parent has exited.
+
+    This returns only in a copy, with the code that it must run and the descriptors of its pipes.
+    """
     try:
         while received := socket.recv_fds(connection, 1, MAX_DESCRIPTORS)[1]:
             with connection.makefile("rb") as stream:
@@ -145,7 +154,7 @@ def serve_requests(connection: socket.socket) -> tuple[str, list[int]]:
 
 
 def fork_orphan() -> int:
-    """Like os.fork, but through a process that exits at once."""
+    """Fork like `os.fork`, but through a process that exits at once, so that a subreaper adopts the child."""
     reading, writing = os.pipe()
     with open(reading, "rb", buffering=0) as source, open(writing, "wb", buffering=0) as sink:
         if (middle := os.fork()) == 0:
@@ -159,7 +168,10 @@ def fork_orphan() -> int:
 
 
 def apply_request(request: dict[str, Any], received: list[int]) -> list[int]:
-    """Return the descriptors apart from the output."""
+    """Give a copy the limits, CPUs, directory, variables and descriptors of the process that requested it.
+
+    Return the descriptors other than stdout and stderr.
+    """
     numbers: list[int] = request["descriptors"]
     resource.setrlimit(resource.RLIMIT_NOFILE, request["open_files"])
     os.sched_setaffinity(0, request["cpus"])
