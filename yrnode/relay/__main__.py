@@ -1,4 +1,7 @@
-"""`python -s …/yrnode/relay/__main__.py SETTINGS`: the relay. Its first process watches the others."""
+"""The relay's program: fork the processes that serve clients, and exit if one of them fails.
+
+It is started as `python -s …/yrnode/relay/__main__.py SETTINGS`, where SETTINGS is a `RelaySettings` in JSON.
+"""
 
 import asyncio
 import gc
@@ -29,7 +32,7 @@ from yrnode.relay.server import serve
 
 
 class _PlacesOnly(logging.Handler):
-    """Logs where an error has occurred. The messages of aiohttp and of exceptions may quote a request."""
+    """A log handler that writes only where an error has occurred, because its message may quote a request."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Which groups an admitted request may use, and which API key is sent with it."""
+"""Decide which groups an admitted request may use, and which API key the relay sends to them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Headers = list[tuple[str, str]]
 
 @dataclass(frozen=True)
 class Access:
-    """The rights of one request. It keeps them until its end, also if a rollout removes its key meanwhile.
+    """The permissions of one request. It keeps them until its end, also if a rollout removes its key meanwhile.
 
     With the defaults, it may use every group, and its credentials are passed on unchanged.
     """
@@ -22,26 +22,26 @@ class Access:
     ring: KeyRing = field(default_factory=KeyRing)
     offered_keys: tuple[str, ...] = field(default=(), repr=False)
     groups: Collection[str] = ()
-    """The groups that its keys have opened on arrival."""
+    """The groups to which the request's keys gave access on its arrival."""
     is_restricted: bool = False
-    """It may reach no other group."""
+    """Whether the request may use only the groups to which its keys give access."""
 
     def may_use(self, group: str) -> bool:
         return not self.is_restricted or self._opens(group)
 
     def suits_router(self, model: str) -> bool:
-        """Whether the key that the router passes on is accepted by every rank that it may choose."""
+        """Return whether the router may get the request: one key must be valid at every rank that it may choose."""
         accepted = self.ring.list_keys(self._select_groups("", model))
         return not accepted or (bool(set.intersection(*accepted)) and not self.ring.has_outdated_router)
 
     def is_key_changing(self, group: str, model: str) -> bool:
-        """Whether the rollout of a key explains an error of this group, or of the router for an empty name."""
+        """Return whether an API key rotation may explain an error of the group. An empty name means the router."""
         if not self._select_groups(group, model):
             return False
         return self.ring.has_just_changed or not (group or self.suits_router(model))
 
     def authorize(self, headers: Headers, group: str, model: str) -> Headers:
-        """Return the client's headers with the credentials for this group, or for the router for an empty name."""
+        """Return the client's headers with the API key for the group. An empty name means the router."""
         headers = _omit(headers, NODE_HEADER)
         if key := self._choose_key(group, model):
             return _replace_key(headers, key)
@@ -51,7 +51,7 @@ class Access:
         return headers
 
     def authorize_prefill(self, decode_headers: Headers, prefill_group: str, decode_group: str) -> Headers:
-        """Prefill may have a key of its own. It is sent for every client that may use decode."""
+        """Return the headers for the prefill rank, with prefill's own API key if the client may use decode."""
         accepted = self.ring.list_keys([prefill_group]) if self._opens(decode_group) else []
         return _replace_key(decode_headers, min(accepted[0])) if accepted else decode_headers
 
@@ -64,7 +64,7 @@ class Access:
         return find_secret(self.offered_keys, keys) or min(keys)
 
     def _select_groups(self, group: str, model: str) -> list[str]:
-        """Select the groups that an attempt may reach, among those that the client's keys have opened."""
+        """Select the groups that an attempt may reach, among those to which the client's keys give access."""
         known = self.ring.groups
         reachable = [group] if group else [name for name in known if model in known[name]["models"]]
         return [name for name in reachable or known if self._opens(name)]

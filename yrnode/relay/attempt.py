@@ -1,4 +1,4 @@
-"""Send a request once, pass on what is safe to pass on, and name the outcome."""
+"""Run one attempt: send a request, forward what is safe to forward to the client, and classify any failure."""
 
 from __future__ import annotations
 
@@ -42,27 +42,28 @@ from yrnode.relay.state_updates import SILENT_CAUSES
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
 MAX_HELD_BYTES = 16 << 20
-"""A longer answer is passed on before its end, and is then not requested again."""
+"""The most of a response that the relay buffers. A longer one is forwarded early, and cannot be retried."""
 IDLE_CHECKS = 10
-"""A stream is checked at least so often within its idle timeout. A timer for each event would cost too much."""
+"""The minimum number of checks of a stream within its idle timeout. A timer for each event would cost too much."""
 
 
 @dataclass(frozen=True)
 class RankRejection:
-    """The client error of a rank, or of the router."""
+    """A 4xx response with which a rank or the router has rejected a request."""
 
     target: Target
     response: web.Response
     kind: str
-    """See `classify_rejection`."""
+    """The kind of the error, from `classify_rejection`."""
     code: str = ""
-    """The relay's code, if it has made the response from another form of the error."""
+    """The relay's error code, if the relay has built this response from another form of the rank's error."""
 
 
 class RelayAttempt:
-    """One attempt at one target. `on_progress` is called when it shows that the request is harmless.
+    """One attempt to send a request to one target.
 
-    `was_moved_for_hang`: an earlier attempt has ended with a hang before its first token.
+    `on_progress` is called when the attempt shows that the request does not crash the engine. `was_moved_for_hang`:
+    an earlier attempt has ended with a hang before its first token.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class RelayAttempt:
         self.was_moved_for_hang = was_moved_for_hang
         self.began_at = time.monotonic()
         self.state = context.updates.state
-        """The cluster state at the beginning."""
+        """The cluster state at the beginning of the attempt."""
         # A reference cycle would keep the request's body in memory until the next garbage collection.
         this = weakref.proxy(self)
         self.stream = EventStreamReader(client, partial(RelayAttempt._record_progress, this))
@@ -175,7 +176,10 @@ class RelayAttempt:
     async def _await_exchange(
         self, exchange: asyncio.Task[web.StreamResponse | AttemptOutcome], upstream: Upstream
     ) -> web.StreamResponse | AttemptOutcome:
-        """Wait for its end. A stream has an idle timeout, because the relay's comments defeat that of the client."""
+        """Wait for the result of the task that sends the request, or until its stream has been silent for too long.
+
+        A stream needs this idle timeout, because the relay's keep-alive comments defeat that of the client.
+        """
         max_wait = self._context.settings.max_wait
         period_s = min(CHECK_PERIOD_S, max_wait / IDLE_CHECKS)
         with closing(SilenceWatch(self._client, upstream.chosen.url, upstream.stream_id, period_s)) as silence:
@@ -247,7 +251,7 @@ class RelayAttempt:
         return client.response if client.writes else await client.end_with(answer)
 
     async def _hold_body(self, upstream: aiohttp.ClientResponse) -> bytes:
-        """Return the body. A success that is streamed or very long goes to the client at once instead."""
+        """Read and return the response body. A success that is streamed or very long is forwarded at once instead."""
         client = self._client
         body = bytearray()
         async for data in upstream.content.iter_any():

@@ -1,4 +1,4 @@
-"""How long a request pauses between two attempts."""
+"""Compute how long a request waits between two attempts."""
 
 from __future__ import annotations
 
@@ -27,18 +27,21 @@ class RequestBackoff:
         return [target for target in self._intervals_s if target is not None]
 
     def record_failure(self, target: Target | None, retry_after_s: float, now: float) -> float:
-        """Return when the next attempt is due. The target is None if there was no rank to choose."""
+        """Record a failed attempt, and return when the next one is due. `target` is None if no rank was available."""
         interval_s = self._intervals_s.pop(target, BASE_INTERVAL_S)
         self._intervals_s[target] = min(2 * interval_s, MAX_INTERVAL_S)
         self._closed_until[target] = now + retry_after_s * _JITTER.uniform(1.0, 1.5)
         return now + interval_s * _JITTER.uniform(0.5, 1.0)
 
     def record_common_failure(self, now: float) -> float:
-        """Return when the next attempt is due after a failure that all targets may share, so that none is quick."""
+        """Record a failure that all targets may share, and return when the next attempt is due.
+
+        Its interval keeps growing even if each attempt goes to another target.
+        """
         return self.record_failure(None, 0.0, now)
 
     def is_open(self, target: Target | None, now: float) -> bool:
-        """Return whether the time of the target's `Retry-After` is over."""
+        """Return whether the target may get an attempt, because the wait of its `Retry-After` is over."""
         ranks = (target, target.prefill) if target and target.prefill else (target,)
         return all(now >= self._closed_until.get(rank, now) for rank in ranks)
 

@@ -49,7 +49,7 @@ class Balancer:
     def __init__(self, settings: RelaySettings) -> None:
         self.table = RouteTable()
         self.router = Target(settings.router_url) if settings.router_url else None
-        """None with `router.kind: relay`."""
+        """The router behind the relay, or None with `router.kind: relay`."""
         self.loads = SharedLoads(settings.processes)
         """The `Demand.load` of each rank's open requests. For a prefill rank, it is the bytes of their bodies."""
         self.prompt_work = PromptWork()
@@ -77,7 +77,7 @@ class Balancer:
     def assign(
         self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
     ) -> Iterator[Target | None]:
-        """Yield the result of `choose`, and count the request there meanwhile."""
+        """Choose a target as `choose` does, and count the request in its load during the block."""
         for choices_left in reversed(range(MAX_CHOICES)):
             target = self.choose(demand, access, failed, kept)
             if target is None or target is self.router or not demand.may_reach_engine:
@@ -98,9 +98,10 @@ class Balancer:
     def choose(
         self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
     ) -> Target | None:
-        """Return a rank, the router, or None if no rank can take the request now. RelayError if waiting is futile.
+        """Return the target for an attempt: a rank, the router, or None if no rank can take the request now.
 
-        `failed`: the targets of the request's earlier attempts, oldest first. `kept`: is chosen while it serves.
+        `failed`: the targets of the request's earlier attempts, oldest first. `kept`: a rank that is preferred while
+        it serves. Raises RelayError if waiting would not help, as for an unknown model.
         """
         table = self.table
         groups = select_groups(table, demand, access.may_use)
@@ -121,7 +122,7 @@ class Balancer:
         return [rank for rank in self.table.ranks if rank.group in groups]
 
     def _list_usable_ranks(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Sequence[Target]:
-        """List the ranks that the request may use now. It is empty only if no rank is permitted."""
+        """List the ranks that the request may use now. The list is empty only if no rank is permitted."""
         ranks = self.list_permitted_ranks(demand, access)
         ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks
         return self._apply_preferences(demand, ranks, self.loads.read(ranks) if self.table.avoided else {}, failed)
@@ -136,7 +137,7 @@ class Balancer:
         return leave_out_avoided(self.table, ranks, loads, failed)
 
     def _suits_router(self, demand: Demand, access: Access) -> bool:
-        """The router knows nothing of comparisons and of avoided replicas."""
+        """Return whether the router may choose the rank. It cannot compare replicas, or skip an avoided one."""
         if demand.rejected_by or not access.suits_router(demand.model):
             return False
         if demand.ignores_avoidance or not self.table.avoided:
@@ -204,7 +205,10 @@ def _explain_refusal(table: RouteTable, demand: Demand, access: Access) -> Relay
 
 
 def _require_own_model(table: RouteTable, demand: Demand, access: Access) -> None:
-    """The router may give a request without a known model to any group, with a key of its own."""
+    """Raise RelayError if a client with access to only some groups does not name one of their models.
+
+    The router may give a request without a known model to any group, with a key of its own.
+    """
     if demand.method != "POST" or all(map(access.may_use, table.models)):
         return
     own = _list_own_models(table, access)

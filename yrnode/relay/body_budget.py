@@ -10,11 +10,11 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.messages import RelaySettings
 
 MODEL_SHARE = 0.75
-"""Of several models, one may fill this share of the room that the others leave."""
+"""The share of the memory left by other models that the requests of one model may fill."""
 
 
 class BodyBudget:
-    """The share of `max_bytes` of one process."""
+    """Accounts for the request bodies in one process, which has its share of `max_bytes`."""
 
     def __init__(self, settings: RelaySettings) -> None:
         self.used_bytes = 0
@@ -22,13 +22,16 @@ class BodyBudget:
         self._bytes_by_model: Counter[str] = Counter()
 
     def require_room(self, size: int) -> None:
-        """Raise RelayError unless so many further bytes fit."""
+        """Raise RelayError unless `size` further bytes fit into the budget."""
         if self.used_bytes + size > self._max_bytes:
             raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
 
     @contextmanager
     def charge_model(self, model: str, size: int) -> Iterator[None]:
-        """Count a body that has been read for its model, or raise RelayError. An empty name has no limit."""
+        """Count a body against its model's share during the block, or raise RelayError if that is full.
+
+        An empty model name has no limit.
+        """
         own = self._bytes_by_model[model]
         room = self._max_bytes - (self._bytes_by_model.total() - own)
         # A single body may be as large as `max_body`.

@@ -1,4 +1,4 @@
-"""The request of a client, and what it has received."""
+"""The client's side of a request: its body, and the response that it has received so far."""
 
 from __future__ import annotations
 
@@ -26,16 +26,18 @@ from yrnode.relay.records.trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
 SMALL_WRITE_BYTES = 8192
-"""With so few bytes in its buffer, a transport does not make its writer wait."""
+"""Up to this many bytes in its buffer, a transport does not make its writer wait."""
 _UNBUFFERED = {"X-Accel-Buffering": "no"}
-"""Otherwise nginx holds events and comments back until its buffer is full."""
+"""The header that keeps nginx from holding events and comments back until its buffer is full."""
 _OWN_STREAM_HEADERS = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache", **_UNBUFFERED}
 UNAVOIDED_SHARE = 1 / 16
-"""So many requests are routed as if no replica were avoided."""
+"""The share of requests that may go to an avoided replica, and so show whether it has recovered."""
 _RANDOM = random.SystemRandom()
 
 
 class RelayClient:
+    """One request of a client, and its response. It outlives the attempts, which all write through it."""
+
     def __init__(
         self, request: web.Request, body: bytes, access: Access, *, sends_tickets: bool, has_router: bool = True
     ) -> None:
@@ -61,15 +63,15 @@ class RelayClient:
         self.response = web.StreamResponse(headers=_OWN_STREAM_HEADERS)
         self._has_upstream_headers = False
         self.is_complete = False
-        """The next write may end the response, or has ended it."""
+        """Whether the next write may end the response, or a write has ended it."""
         self.steps = bytearray()
-        """The step marks of all that it has received."""
+        """The step marks of all events that the client has received, each after a comma."""
         self.writes = 0
         self.events = 0
         self._has_bad_words = bool(fields.get("bad_words"))
         self._body = body
         self._open_arguments = b""
-        """The member `vllm_xargs` up to the place of the ticket. It is empty if the body gets no ticket."""
+        """The JSON text of `vllm_xargs` up to where the ticket is inserted. Empty if the body gets no ticket."""
         self._arguments_at = 0
         if sends_tickets and self.may_repeat and self.api:
             # A body that is nested too deeply to be encoded passes unchanged.
@@ -100,7 +102,10 @@ class RelayClient:
         return (bool(self.steps) and not self._has_bad_words) or not self.writes
 
     def build_body(self) -> bytes:
-        """Return the body with the present ticket. It replaces the previous one, so that a prompt is held once."""
+        """Return the request body with the current ticket.
+
+        It replaces the stored body, so that memory has one copy.
+        """
         if self._open_arguments:
             others = memoryview(self._body)[: self._arguments_at]
             ticket = encode_body(marks.create_ticket(self.steps)).removeprefix(b"{")
@@ -113,7 +118,10 @@ class RelayClient:
             self._has_upstream_headers = True
 
     async def write(self, data: bytes) -> None:
-        """Waits while the client does not read, so that the rank's connection is not read either."""
+        """Send a part of the response to the client.
+
+        This waits while the client does not read, so that the relay stops reading from the rank too.
+        """
         if not self.writes:
             # The headers then share a system call with the first data, as those of a `web.Response` do.
             self.response._send_headers_immediately = False
@@ -129,7 +137,7 @@ class RelayClient:
             await self.response.write(data)
 
     def offer_event(self, event: bytes, step_mark: bytes) -> bool:
-        """Write a further chunk of a chunked response unless that would wait. Return whether it is written."""
+        """Write one event straight to the client's socket unless that would wait. Return whether it was written."""
         transport = self.request.transport
         if transport is None or transport.is_closing() or transport.get_write_buffer_size():
             return False
@@ -140,7 +148,7 @@ class RelayClient:
         return True
 
     async def write_comment(self, cors_rules: Sequence[CorsRules]) -> None:
-        """Show the client of an event stream that its connection is alive."""
+        """Send an SSE comment, so that the client of an idle stream does not time out."""
         if not (self._has_upstream_headers or self.response.prepared):
             cors_headers = build_cors_headers(self.request, cors_rules)
             if cors_headers is None:
@@ -153,7 +161,7 @@ class RelayClient:
                 await self.response.write(b": waiting\n\n")
 
     async def end_with(self, answer: web.Response) -> web.StreamResponse:
-        """After the headers, an error is an event."""
+        """End the request with this response. If a stream has already begun, send it as an error event instead."""
         if not self.response.prepared:
             return answer
         if self.response.content_type != EVENT_STREAM:
@@ -164,7 +172,7 @@ class RelayClient:
         return self.response
 
     def cut_off(self) -> None:
-        """Otherwise half an answer would look complete."""
+        """Close the client's connection, so that a partial response does not look complete."""
         if self.request.transport is not None:
             self.request.transport.close()
 
@@ -177,7 +185,7 @@ def _create_response(status: int, headers: Mapping[str, str]) -> web.StreamRespo
 
 
 def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
-    """Return the fields of a JSON object. Any other body has none, and is refused where inference needs JSON."""
+    """Return the fields of a JSON object, and none for any other body. Raises RelayError if JSON is required."""
     try:
         fields = parse_body(body)
     except json.JSONDecodeError as e:

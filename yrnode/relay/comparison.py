@@ -1,8 +1,8 @@
-"""Try a request that a rank has rejected once on another replica.
+"""Retry a request that a rank has rejected with a 4xx error, once and on another replica. This is a comparison.
 
-If that one accepts it, the client gets the good response, and the request's record is evidence against the first.
-A router does not show which rank has rejected. So behind it, the relay first repeats the request at a rank of its
-own choice, and compares only if that one rejects it too.
+If that one accepts it, the client gets the good response, and the request's record is evidence against the first. A
+router does not show which rank has rejected. So behind it, the relay first repeats the request at a rank of its own
+choice, and compares only if that one rejects it too.
 """
 
 from __future__ import annotations
@@ -24,22 +24,25 @@ from yrnode.relay.retry_budget import RetryBudget
 
 DIGEST_LENGTH = 16
 _DIGEST_KEY = secrets.token_bytes(32)
-"""The processes of a relay inherit it. Without it, a digest cannot confirm a guess of the prompt."""
+"""The secret key for the digests of compared bodies, so that a digest cannot confirm a guess of the prompt.
+
+The processes of a relay inherit it.
+"""
 
 
 class RejectionComparison:
-    """The rejections of one request."""
+    """Decides whether one rejected request is tried on another replica, and keeps the error for its client."""
 
     def __init__(self, context: RelayContext, client: RelayClient) -> None:
         self.rejection: RankRejection | None = None
-        """The one that the client gets unless a replica accepts the request."""
+        """The rejection that the client gets unless another replica accepts the request."""
         self._context = context
         self._client = client
         self._charged_budget: RetryBudget | None = None
         self._held_place = ExitStack()
 
     def begin(self, rejection: RankRejection) -> bool:
-        """Record a rejection. Return whether the next attempt goes to another replica, which it then does at once."""
+        """Record a rejection, and return whether to try another replica now. If so, prepare the request for that."""
         self._keep_better(rejection)
         client = self._client
         earlier = client.demand.rejected_by
@@ -57,18 +60,18 @@ class RejectionComparison:
         return True
 
     def record_acceptance(self) -> None:
-        """Only futile comparisons use up the budget."""
+        """Record that a replica has accepted the request, and refund the credit. Only futile comparisons cost any."""
         if self._charged_budget:
             self._charged_budget.record_successful_retry()
             self._charged_budget = None
         self.release_place()
 
     def release_place(self) -> None:
-        """Free the place at the rejecting rank, which stays taken until the comparison has a result."""
+        """Stop counting the request in the load of the rejecting rank, once the comparison has a result."""
         self._held_place.close()
 
     def _keep_better(self, rejection: RankRejection) -> None:
-        """After a 404, prefer the error of a rank that has the model, which is about the request itself."""
+        """Keep the first rejection, unless it is a 404. The error of a rank that has the model is more useful."""
         lacks_model = self.rejection is not None and self.rejection.response.status == HTTPStatus.NOT_FOUND
         if self.rejection is None or (lacks_model and rejection.response.status in COMPARED_STATUSES):
             self.rejection = rejection
@@ -85,7 +88,10 @@ class RejectionComparison:
         return rejecting is not balancer.router or len(balancer.list_permitted_ranks(demand, self._client.access)) > 1
 
     def _take_credit(self, rejection: RankRejection) -> bool:
-        """A watched replica needs none, so that a flood of invalid requests cannot prevent its comparisons."""
+        """Charge a comparison to the budget for this group and error, and return whether the budget allows it.
+
+        A watched replica needs no credit, so that a flood of invalid requests cannot prevent its comparisons.
+        """
         balancer = self._context.balancer
         target = rejection.target
         watched = balancer.table.watched

@@ -8,13 +8,16 @@ from typing import Any
 import aiohttp
 
 CONNECT_TIMEOUT_S = 5.0
-"""A dead machine does not refuse a connection."""
+"""How long the relay waits for a connection. A dead machine does not refuse one, but stays silent."""
 TIMEOUT_STEPS = 20
-"""A connection needs several iterations of the event loop, and a slow iteration uses up only one step."""
+"""The number of parts of the timeout. A slow iteration of the event loop uses up only one of them."""
 
 
 class LagTolerantConnector(aiohttp.TCPConnector):
-    """With aiohttp's own timeout, a busy relay would find all healthy ranks unavailable."""
+    """A connector whose timeout tolerates a slow event loop.
+
+    With aiohttp's own timeout, a busy relay would find all healthy ranks unavailable.
+    """
 
     async def _create_connection(self, *args: Any, **options: Any) -> Any:
         connecting = asyncio.create_task(super()._create_connection(*args, **options))
@@ -31,6 +34,6 @@ class LagTolerantConnector(aiohttp.TCPConnector):
 
 
 def _close_unused(connecting: asyncio.Task[Any]) -> None:
-    """The connection may have opened just as its request was cancelled."""
+    """Close a connection that has opened just as its request was cancelled."""
     if not connecting.cancelled() and connecting.exception() is None:
         connecting.result().close()

@@ -1,4 +1,4 @@
-"""What the requests in one process of the relay share."""
+"""The state that all requests in one process of the relay share, and the report that the daemon gets from it."""
 
 from __future__ import annotations
 
@@ -52,10 +52,13 @@ class RelayContext:
         default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
     )
     waiting: defaultdict[str, set[object]] = field(default_factory=lambda: defaultdict(set))
-    """By model, the waits of all requests that have failed and have made no progress since."""
+    """The waits of the requests that have failed and have made no progress since, by model."""
     overloaded_until: float = 0.0
     refusals: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(LIMITS_BY_CODE, 0)))
-    """By error code. Prometheus would miss the first increase of a counter that does not begin at 0."""
+    """The number of refused requests by error code.
+
+    The codes of limits begin at 0, because Prometheus would miss the first increase of a new counter.
+    """
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
     answers: RankAnswers = field(default_factory=RankAnswers)
     log: RequestLog = field(default_factory=RequestLog)
@@ -68,7 +71,7 @@ class RelayContext:
     bodies: BodyBudget = field(init=False)
     budget: RetryBudget = field(init=False)
     comparison_budgets: defaultdict[tuple[str, int, str], RetryBudget] = field(init=False)
-    """By the group, the status and the kind of a rejection."""
+    """The budget for comparisons, for each group, status and kind of a rejection."""
     permits: Permits = field(init=False)
     _background: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -87,7 +90,7 @@ class RelayContext:
         return task
 
     def refuse_if_blocked(self, client: RelayClient) -> None:
-        """Raise RelayError if this relay or another one has found that the request is deadly."""
+        """Raise RelayError if this relay or another one has blocked the request as a poison request."""
         state = self.updates.state
         is_blocked_here = self.quarantine.get_state(client.fingerprint) is QuarantineState.BLOCKED
         if is_blocked_here or (state and client.fingerprint in state["refused"]):
@@ -95,7 +98,10 @@ class RelayContext:
             raise RelayError(422, "deadly_request", message)
 
     def continue_search(self, client: RelayClient, target: Target, status: int) -> bool:
-        """Record whether the rank lacks the request's stored response. Return True if another rank may have it."""
+        """Return whether to try another rank, because this one lacks the stored response that the request needs.
+
+        The rank is recorded as searched.
+        """
         demand = client.demand
         if status != HTTPStatus.NOT_FOUND or not demand.needs_stored_response:
             return False
@@ -108,7 +114,7 @@ class RelayContext:
         get_trace(request).record_end(REFUSED, error.status, error.code)
 
     def finish_record(self, request: web.Request) -> None:
-        """Pass the record of an ended request to all that read it."""
+        """Complete the record of an ended request, and add it to the logs, the counters and the daemon's sample."""
         trace = get_trace(request)
         self.running.discard(trace)
         record = trace.finish()
@@ -122,7 +128,7 @@ class RelayContext:
             self.sampler.add(record)
 
     def _count_outcome(self, record: RequestRecord) -> None:
-        """Raise the counters of `RelayCounts`. A health check that finds no router is not a refusal."""
+        """Increment the counters of `RelayCounts`. A health check that finds no router is not a refusal."""
         if record.outcome == REFUSED and record.code != NO_ROUTER:
             self.counts["refused"] += 1
             self.refusals[record.code] += 1
@@ -157,5 +163,5 @@ class RelayContext:
 
 
 def _is_from_client(request: web.Request) -> bool:
-    """Health checks and daemons are not clients."""
+    """Return whether this is a POST of a client, and not a health check or a request of a daemon."""
     return request.method == "POST" and NODE_HEADER not in request.headers

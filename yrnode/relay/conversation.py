@@ -8,24 +8,27 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 PLAIN_PROMPT_LENGTH = 256
-"""So many characters or token IDs are the beginning of a prompt that shows no turns."""
+"""How many characters or token IDs are hashed of a prompt in which no chat turns are recognized."""
 MAX_SEARCHED_LENGTH = 1 << 17
 _INSTRUCTION_ROLES = ("system", "developer")
 _MEDIA_KEYS = ("image_url", "video_url", "audio_url", "input_audio", "source")
 _ATTRIBUTION = "x-anthropic-billing-header"
-"""Claude Code sends such a text with a new value in each request, and vLLM removes it from the prompt."""
+"""The prefix of a text that is not hashed.
+
+Claude Code sends such a text with a new value in each request, and vLLM removes it from the prompt.
+"""
 _FIRST_ANSWER = re.compile(r"[\n>|\uff5c](?:[Aa]ssistant|ASSISTANT)[\n:<|\uff5c]|>model\n|\[/INST\]")
-"""How the common chat templates begin an answer."""
+"""Matches the beginning of an assistant's turn in the common chat templates."""
 
 
 def hash_conversation(fields: Mapping[str, Any]) -> bytes | None:
-    """Hash all that precedes the first answer in a request of any API. Return None if it has no prompt."""
+    """Hash all that precedes the assistant's first turn, in a request of any API. Return None without a prompt."""
     beginning = b"".join(text.encode(errors="replace") for text in _list_beginning(fields))
     return hashlib.sha256(beginning).digest() if beginning else None
 
 
 def is_later_turn(fields: Mapping[str, Any]) -> bool:
-    """Return whether an answer follows the beginning, so that some rank has probably computed most of the prompt."""
+    """Return whether the conversation has an earlier response, so that a rank probably has most of it cached."""
     messages = fields.get("messages") or fields.get("input")
     if not isinstance(messages, list):
         return False
@@ -46,10 +49,10 @@ def _list_beginning(fields: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _select_first_turn(messages: list[Any]) -> list[dict[str, Any]]:
-    """Select the messages up to the user's last one before the first answer.
+    """Select the messages up to the user's last one before the assistant's first response.
 
-    The user's first message is not enough, because agents begin every conversation with the same description of
-    the project. A greeting of the assistant before it is no answer.
+    The user's first message is not enough, because agents begin every conversation with the same description of the
+    project. A greeting of the assistant before it does not count as a response.
     """
     end = 0
     for number, message in enumerate(messages, start=1):
@@ -63,7 +66,10 @@ def _select_first_turn(messages: list[Any]) -> list[dict[str, Any]]:
 
 
 def _list_texts(content: object) -> Iterator[str]:
-    """List only text and media. Between turns, clients move `cache_control` and change a list into a string."""
+    """Yield the texts and media of a message's content, without their structure.
+
+    Between turns, clients move `cache_control` and change a list into a string.
+    """
     for part in content if isinstance(content, list) else [content]:
         text = part.get("text") if isinstance(part, dict) else part
         if isinstance(text, str) and not text.startswith(_ATTRIBUTION):

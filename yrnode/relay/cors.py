@@ -1,6 +1,6 @@
 """Give the relay's own responses the CORS headers that every rank would send.
 
-A result is None if the rules of the ranks are unknown, or disagree about the request. Only a rank can then answer.
+A result is None if the ranks' rules are unknown, or disagree about the request. Only a rank can then respond.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def is_preflight(request: web.BaseRequest) -> bool:
 
 
 def build_cors_headers(request: web.BaseRequest, rules: Sequence[CorsRules]) -> dict[str, str] | None:
-    """Return the headers for a response. They are empty if the request needs none, or if the ranks deny it."""
+    """Return the CORS headers for a response. They are empty if the request needs none, or the ranks deny it."""
     if "Origin" not in request.headers:
         return {}
     results = [_apply_rules(request, each) for each in rules]
@@ -34,7 +34,7 @@ def build_cors_headers(request: web.BaseRequest, rules: Sequence[CorsRules]) -> 
 
 
 def add_cors_headers(request: web.BaseRequest, response: web.StreamResponse, rules: Sequence[CorsRules]) -> None:
-    """Add the headers as far as they are known, unless the response has those of a rank."""
+    """Add the CORS headers to a response as far as they are known, unless it has those of a rank."""
     if _ALLOW_ORIGIN not in response.headers:
         response.headers.update(build_cors_headers(request, rules) or {})
 

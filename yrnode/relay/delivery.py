@@ -1,4 +1,4 @@
-"""Get one inference request answered: send it, and after a failure send it again or end it.
+"""Deliver one inference request: send it, and after a failure send it again or end it with an error.
 
 A new request may first wait for its turn in `fair_queue.py`. Each attempt then passes these steps:
 
@@ -38,11 +38,11 @@ from yrnode.relay.routes import select_groups, select_limited_model
 from yrnode.relay.waiting import RequestWait
 
 MAX_PERMIT_S = 60.0
-"""An attempt that shows no progress holds up other requests for at most this time."""
+"""The longest time for which an attempt without progress keeps its permit, and so delays other requests."""
 
 
 class RelayDelivery:
-    """All attempts of one request."""
+    """Runs the attempts of one request until it has a response or a final error."""
 
     def __init__(self, context: RelayContext, client: RelayClient) -> None:
         self._context = context
@@ -55,9 +55,12 @@ class RelayDelivery:
         self._permit = Permit()
         self._permit_s = MAX_PERMIT_S if client.is_stream else START_S
         self._was_interrupted = False
-        """A rank has failed while it had the request, so further attempts need a permit."""
+        """Whether a rank has failed while it had the request, so that further attempts need a permit."""
         self._dying_group = ""
-        """See `AttemptDiagnosis`."""
+        """The group whose engine died in the last attempt, if it is not removed yet.
+
+        Its removal is not blamed on the next attempt.
+        """
         self._kept_target: Target | None = None
 
     async def run(self) -> web.StreamResponse:
@@ -119,7 +122,7 @@ class RelayDelivery:
     async def _pass_on_rejection(
         self, rejection: RankRejection, attempt: RelayAttempt, outcome: AttemptOutcome
     ) -> web.StreamResponse:
-        """End the request after its last attempt, which may be a comparison that has failed in another way."""
+        """End the request with a rank's rejection. The last attempt may be a comparison that has failed otherwise."""
         client = self._client
         if outcome is not AttemptOutcome.REJECTED:
             # The request may have crashed the other replica, which the quarantine must learn.
@@ -159,7 +162,11 @@ class RelayDelivery:
             expiry.cancel()
 
     async def _handle_failure(self, attempt: RelayAttempt, outcome: AttemptOutcome) -> web.Response | None:
-        """Return None when the next attempt is due, or the error to pass on. Raise RelayError to refuse."""
+        """Diagnose a failed attempt, and wait until the next one is due.
+
+        Return None to try again, or the rank's error for the client. Raises RelayError to end the request with an
+        error of the relay.
+        """
         client = self._client
         failed_at = time.monotonic()
         place = f" (group {attempt.group})" if attempt.group else ""
@@ -193,7 +200,7 @@ class RelayDelivery:
         return None
 
     def _require_another_group(self, refusal: str) -> None:
-        """End a refused stream, unless another replica may have the model with which it began."""
+        """Raise RelayError for a stream that a rank cannot resume, unless another replica may have its weights."""
         groups = select_groups(self._context.balancer.table, self._client.demand, self._client.access.may_use)
         others = set(groups) - self._history.refusing_groups
         if not any(map(self._context.updates.may_keep_model, others)):
@@ -210,7 +217,10 @@ class RelayDelivery:
     def _begin_diagnosis(
         self, attempt: RelayAttempt, outcome: AttemptOutcome
     ) -> tuple[AttemptDiagnosis, asyncio.Task[None]]:
-        """The diagnosis takes over the permit. It goes on without the client, which may send a deadly body again."""
+        """Start the diagnosis of a failed attempt as a background task, which takes over the permit.
+
+        It continues after the client has left, because that client may send a poison request again.
+        """
         diagnosis = AttemptDiagnosis(
             self._context,
             self._client,
@@ -224,7 +234,10 @@ class RelayDelivery:
         return diagnosis, self._context.run_in_background(work)
 
     async def _await_budget(self, diagnosis: AttemptDiagnosis) -> None:
-        """Wait for the retry budget, unless the rank proves faulty meanwhile. This wait never ends a request."""
+        """Wait until the retry budget allows a retry, the daemon removes the rank, or `max_wait` is used up.
+
+        This wait never ends the request by itself.
+        """
         budget = self._context.budget
         place = budget.take_place(time.monotonic())
         try:
@@ -306,7 +319,7 @@ class RelayDelivery:
             self._permit_s = min(MAX_PERMIT_S, START_S + 2 * (failed_at - attempt.began_at))
 
     def _record_progress(self) -> None:
-        """The request has shown that it is harmless, so its earlier failures no longer count."""
+        """Clear the request's failures and its quarantine, because it has shown that it does not crash the engine."""
         self._context.quarantine.release(self._client.fingerprint, QuarantineState.SUSPECT, QuarantineState.ISOLATED)
         if self._history.retries:
             self._context.budget.record_successful_retry()

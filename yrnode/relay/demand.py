@@ -1,4 +1,4 @@
-"""Read from a request what decides where it is sent."""
+"""Read the properties of a request that decide where it is sent."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from yrnode.relay.protocol.paths import may_reach_engine
 from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
-"""Audio is uploaded as a multipart form."""
+"""Matches the field `model` of a multipart form, which is how audio is uploaded."""
 MAX_SEQUENCES = 4096
-"""A request counts with at most so many, whatever number its body has."""
+"""The most sequences that one request counts as, whatever number its body has."""
 _BY_RESPONSE_ID = re.compile("GET .*/responses/[^/]+|POST .*/responses/[^/]+/cancel")
 _STATE_FIELDS = ("previous_response_id", "conversation", "store", "kv_transfer_params")
 
@@ -33,52 +33,61 @@ class Demand:
     conversation: bytes | None = None
     """The hash of the conversation's beginning."""
     fits_vllm_router: bool = True
-    """False for a body that vLLM accepts, and that vllm-router rejects with status 422."""
+    """Whether vllm-router accepts the body. It rejects some that vLLM accepts, with status 422."""
     prompts: int = 1
     size: int = 0
-    """The bytes of the body, which stand for the length of the prompt."""
+    """The size of the body in bytes, as an estimate of the prompt's length."""
     is_later_turn: bool = False
     has_previous_response: bool = False
     sequences: int = 1
-    """How many of `max-num-seqs` it needs, for all its prompts and choices."""
+    """How many of a rank's `max-num-seqs` the request needs, for all its prompts and choices."""
     found_ranks_full: bool = False
-    """The fair queue has kept it for that reason."""
+    """Whether the request had to wait in the fair queue because all its ranks were full."""
     searched_ranks: frozenset[Target] = frozenset()
-    """The ranks that do not have the stored response which it needs."""
+    """The ranks that were already tried, and lack the stored response that the request needs."""
     has_side_effects: bool = False
-    """It reads or writes the state of one rank, or has tools that vLLM calls itself."""
+    """Whether the request reads or writes the state of one rank, or has tools that vLLM calls itself."""
     rejected_by: Target | None = None
-    """The rank or the router with which another rank is compared."""
+    """The rank or the router that has rejected the request, if it is now tried on another replica."""
     ignores_avoidance: bool = False
-    """It may go to an avoided replica, and so show whether that has recovered."""
+    """Whether the request may go to an avoided replica, and so show whether that has recovered."""
 
     @property
     def load(self) -> int:
-        """Half of its sequences. They end at different times, and places that seem taken would stay unused."""
+        """The load that the request counts as: half of its sequences, rounded up.
+
+        They end at different times, so counting all of them would leave capacity unused.
+        """
         return math.ceil(self.sequences / 2)
 
     def measure_load(self, rank: Target) -> int:
-        """Return its load at the rank. A single request leaves room in the rank's queue."""
+        """Return the request's load at a rank. It is capped at the rank's capacity, to leave room in its queue."""
         return min(self.load, rank.capacity)
 
     @property
     def has_response_id_in_path(self) -> bool:
-        """Such a request has no body, so the response may be of any model."""
+        """Whether the request fetches or cancels a stored response. It then has no body, and so names no model."""
         return "/responses/" in self.path and _BY_RESPONSE_ID.fullmatch(f"{self.method} {self.path}") is not None
 
     @property
     def needs_stored_response(self) -> bool:
-        """Whether only the rank that has stored a certain response can answer."""
+        """Whether the request refers to a stored response, which only one rank has."""
         return self.has_previous_response or self.has_response_id_in_path
 
     @property
     def may_reach_engine(self) -> bool:
-        """With `kind: relay`, an unknown path passes prefill too, so decode never gets an ordinary prompt."""
+        """Whether an engine may compute a prompt for the request.
+
+        With `kind: relay`, an unknown path passes prefill too, so decode never gets an ordinary prompt.
+        """
         return may_reach_engine(self.method, self.path)
 
 
 def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes, *, has_router: bool = True) -> Demand:
-    """`fields`: the parsed body. It is empty if the body is no JSON object. `has_router`: one is behind the relay."""
+    """Return the `Demand` of a request.
+
+    `fields`: the parsed body, which is empty unless it is a JSON object. `has_router`: a router is behind the relay.
+    """
     prompts = _count_prompts(fields)
     return Demand(
         method,
@@ -116,13 +125,13 @@ def _has_side_effects(path: str, fields: Mapping[str, Any]) -> bool:
 
 
 def _count_prompts(fields: Mapping[str, Any]) -> int:
-    """A completion may have texts, lists of tokens and embeddings. A batch of chats has lists of messages."""
+    """Count the prompts of a request: a completion's texts, token lists and embeddings, or a batch's chats."""
     of_completion = _count_items(fields.get("prompt")) + _count_items(fields.get("prompt_embeds"))
     return max(of_completion, _count_items(fields.get("messages")))
 
 
 def _count_items(field: object) -> int:
-    """A list of tokens or of messages is a single prompt."""
+    """Count the prompts in one field of the body. A list of tokens or of messages is a single prompt."""
     if field is None or field == []:
         return 0
     return len(field) if isinstance(field, list) and isinstance(field[0], (str, list)) else 1

@@ -1,6 +1,6 @@
 """After a failed attempt, wait for a sign of its cause, and quarantine the request if it may have caused a crash.
 
-There are two signs: the daemon removes the rank, or the rank answers another request.
+There are two signs: the daemon removes the rank, or the rank responds to another request.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from yrnode.relay.protocol.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcom
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
 
 START_S = 2.0
-"""A request without a stream shows no progress, so it counts as begun after this time."""
+"""After this time, a request without a stream counts as having made progress, since it has no events to show it."""
 REMOVAL_S = 2.0
-"""The daemon usually removes a dead rank within this time. An earlier attempt could reach that rank again."""
+"""How long a failed request waits for the daemon to remove a dead rank. An earlier retry could reach it again."""
 SLOW_REMOVAL_S = 5.0
-"""A request that may be deadly waits longer, or it would crash the next rank before it is a suspect."""
+"""The same wait for a possible poison request, which would otherwise crash the next rank before it is a suspect."""
 RANK_TEST_S = 15.0
-"""Within this time the daemon has tested a rank that gives errors, and has reported it if it is broken."""
+"""The time within which the daemon tests a rank that returns errors, and reports it if it is broken."""
 CRASH_REPORT_S = 60.0
-"""An engine may be slow to exit, and the logs of all ranks of its group are compared afterwards."""
+"""How long the daemon may take to report a crash and its cause.
+
+An engine may be slow to exit, and the logs of all ranks of its group are compared afterwards.
+"""
 STATE_SPREAD_S = 1.0
-"""Within this time all processes of the relay have received a state that one of them has."""
+"""The time within which a cluster state that one process of the relay has received reaches all others."""
 _NOT_TAKEN = (AttemptOutcome.UNAVAILABLE, AttemptOutcome.BUSY, AttemptOutcome.REPLAY_REJECTED)
 _SILENT = (AttemptOutcome.IDLE_TIMEOUT, AttemptOutcome.UNDELIVERED)
 
@@ -62,7 +65,10 @@ class AttemptDiagnosis:
         self._failed_at = time.monotonic()
 
     async def run(self, permit: Permit, *, is_retry: bool, was_interrupted: bool) -> None:
-        """Wait for a sign, and only then release the permit, or the next suspect would be blamed for this crash."""
+        """Wait for a sign of the failure's cause, and quarantine the request if it may have crashed the engine.
+
+        The permit is released only afterwards, or the next suspect would be blamed for this crash.
+        """
         try:
             if not self._expects_sign:
                 return
@@ -76,7 +82,10 @@ class AttemptDiagnosis:
             await self._await_sign(RANK_TEST_S)
 
     def describe_failure(self, hung_groups: Collection[str]) -> AttemptFailure:
-        """Return what is known by now. `hung_groups`: those whose hang has ended an earlier attempt."""
+        """Return the facts about the failure that are known so far.
+
+        `hung_groups`: the groups whose hang has ended an earlier attempt.
+        """
         # A router hides the attempt's group, so the restart for that earlier hang is no sign of a second one.
         may_be_new_hang = self._attempt.group or any(
             each["group"] not in hung_groups for each in self.list_removals()
@@ -95,7 +104,7 @@ class AttemptDiagnosis:
         )
 
     def find_dying_group(self) -> str:
-        """Return the `dying_group` of the next attempt."""
+        """Return the group whose engine has died but which the daemon has not removed yet, or an empty string."""
         if self._outcome is AttemptOutcome.ENGINE_DEAD and not self.list_removals():
             return self._attempt.group or self._dying_group
         return ""
@@ -137,7 +146,7 @@ class AttemptDiagnosis:
         return not (self._began_in_outage and self._health is ClusterHealth.DOWN)
 
     def _is_early(self, was_interrupted: bool) -> bool:
-        """Return whether the attempt has failed before it has shown that the request is harmless."""
+        """Return whether the attempt has failed so early that the request may have crashed the engine."""
         if self._outcome in TIMEOUTS:
             return False
         if self._client.is_stream:

@@ -12,7 +12,11 @@ _OPENING_EVENTS = (b"event: message_start\n", b"event: response.created\n", b"ev
 
 
 def is_empty_event(event: bytes) -> bool:
-    """Return False for an event of an unknown form, so that it is passed on."""
+    """Return whether vLLM also sends this event for a request that fails before its first token.
+
+    After a failed load from the external cache, vLLM 0.23 sends only such events, and ends the stream as a success.
+    An event of an unknown form is not empty, so that it is forwarded.
+    """
     if event.startswith(_OPENING_EVENTS):
         return True
     try:

@@ -33,7 +33,7 @@ _CONTEXT_ERROR = re.compile(
 
 
 class RelayError(Exception):
-    """The relay ends a request itself."""
+    """Ends a request with an error response of the relay itself."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(message)
@@ -57,7 +57,7 @@ class RelayError(Exception):
 
 
 class InvalidRequestError(RelayError):
-    """A rank has rejected the request, but not with status 400."""
+    """A rank has rejected the request as invalid, but not with status 400. The client gets a 400."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(400, code, message)
@@ -66,7 +66,8 @@ class InvalidRequestError(RelayError):
 def refuse_context_error(body: bytes) -> None:
     """Raise InvalidRequestError if this body of a 500 reports too long a context, as on /v1/messages of vLLM 0.23.
 
-    An agent shortens its conversation only after a 400. A rank with `rank/client_errors.py` gives that itself.
+    An agent shortens its conversation only after a 400. A rank with `injected/middleware/client_errors.py` returns
+    that by itself.
     """
     message = _find_error(body).get("message")
     if isinstance(message, str) and _CONTEXT_ERROR.match(message):
@@ -88,7 +89,7 @@ def format_error_event(path: str, answer: web.Response, sequence_number: int) ->
 
 
 def parse_error_event(event: bytes) -> web.Response:
-    """Return the answer that a rank would have given if its error had come before the headers of the stream."""
+    """Convert an error event into the HTTP response that the rank would have sent before the stream began."""
     data = event.partition(b"data:")[2].strip()
     error = _find_error(data)
     status = error.get("code")

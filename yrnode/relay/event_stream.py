@@ -14,28 +14,32 @@ from yrnode.relay.errors import InvalidRequestError, parse_error_event
 from yrnode.relay.fast_path import FastPath
 
 PROOF_EVENTS = 8
-"""A request that gets so many new events does not kill at this place."""
+"""The number of new events after which an attempt has shown that its request does not crash the engine."""
 _STEP_MARK = marks.PREFIX + b"["
 _MARK_AT = len(marks.PREFIX)
 _BUSY = 429
 
 
 class EventStreamReader:
-    """Holds each event of a marked stream until its mark, so that the client has exactly what a rank can replay."""
+    """Forwards a rank's event stream to the client.
+
+    Each event of a marked stream is held until its mark arrives, so that the client has exactly what another rank can
+    replay.
+    """
 
     def __init__(self, client: RelayClient, on_proof: Callable[[], None]) -> None:
         self.group = ""
         """The group that the marks name. It is empty for a stream without marks."""
         self.error: web.Response | None = None
-        """The error that has ended the stream, unless it is the request's own."""
+        """The error event that has ended the stream, if it is a server error or an overload."""
         self.passed_status = 0
-        """The status of an error event that is the request's own, and is therefore passed on."""
+        """The status of an error event for a client's mistake, which is forwarded. It is 0 without one."""
         self.is_replay_ignored = False
-        """The rank has begun a new answer instead of continuing the old one."""
+        """Whether the rank has begun a new response instead of resuming the interrupted one."""
         self.refusal = ""
         """Why the rank cannot continue the stream, such as other weights."""
         self.has_generation_error = False
-        """The engine has ended the request with an error. An error event may follow, but need not."""
+        """Whether the engine has ended the request with an error. An error event may follow, but need not."""
         self.interruption = ""
         """Why the rank has ended the attempt, as a value of `Interruption`."""
         self._client = client
@@ -44,12 +48,12 @@ class EventStreamReader:
         self._is_resumed = client.writes > 0
         self._is_marked = False
         self._has_output = not client.api
-        """Until then a stream without marks is held, so that its request can still be sent again."""
+        """Whether real output has arrived. Until then a stream without marks is held, so that it can be retried."""
         self._has_end_mark = False
         self._is_complete = False
         self._held: list[bytes] = []
         self._rest = b""
-        """The beginning of an event or a mark."""
+        """The received beginning of an event or a mark that is not complete yet."""
 
     @property
     def events(self) -> int:
@@ -57,12 +61,15 @@ class EventStreamReader:
         return self._client.events - self._earlier_events
 
     def accepts(self, upstream: aiohttp.ClientResponse) -> bool:
-        """Return whether the answer is an event stream. Some releases of the sample proxy declare one as JSON."""
+        """Return whether the response is an event stream.
+
+        Some releases of vLLM's sample proxy declare one as JSON.
+        """
         is_expected = self._client.is_stream and self._client.api == marks.COMPLETIONS
         return upstream.status == 200 and (upstream.content_type == EVENT_STREAM or is_expected)
 
     async def copy(self, upstream: aiohttp.ClientResponse) -> bool:
-        """Pass the stream on to the client, and return whether the answer is complete."""
+        """Forward the stream to the client, and return whether the response is complete."""
         client = self._client
         client.take_headers(200, upstream.headers)
         if not client.response.prepared:
@@ -101,11 +108,11 @@ class EventStreamReader:
 
     @property
     def _is_steady(self) -> bool:
-        """Whether a further event with its mark would only have to be passed on."""
+        """Whether the fast path may take over, because further events with their marks need only be forwarded."""
         return self._is_marked and not self._held and not self._rest and self.events >= PROOF_EVENTS
 
     def _read_blocks(self, data: bytes) -> int:
-        """Hold the events of `data`, keep its marks, and return how many of the held events the client may get."""
+        """Parse received bytes into events and marks, and return how many of the held events the client may get."""
         blocks = (self._rest + data).replace(b"\r\n", b"\n").split(b"\n\n")
         self._rest = blocks.pop()
         safe = 0

@@ -1,7 +1,7 @@
 """Determine why an attempt has failed, from its outcome and from what has happened around it. This module is pure.
 
 The outcome alone is not enough. Status 500 may come from a bad request, which fails everywhere, or from a broken
-rank, whose requests another one would answer.
+rank, whose requests another one would complete.
 """
 
 from __future__ import annotations
@@ -46,19 +46,22 @@ class AttemptFailure:
     removal: RemovalCause | None = None
     """Why the daemon has removed a backend that may have had the request."""
     reached_rank: bool = False
-    """It is certain that a rank has had the request."""
+    """Whether it is certain that a rank has received the request."""
     has_progressed: bool = False
-    """The client has received new events."""
+    """Whether the client has received new events in this attempt."""
     rank_answers: bool = False
-    """Since the failure, the rank has answered another request or a test."""
+    """Whether the rank has responded to another request or a test since the failure."""
     lacks_replica: bool = False
-    """A group of the request's model does not serve."""
+    """Whether any group of the request's model is not serving."""
     was_moved_for_hang: bool = False
-    """An earlier attempt has ended with a hang before its first token."""
+    """Whether an earlier attempt has ended with a hang before its first token."""
     may_be_failed_load: bool = False
-    """The engine has ended only this request, and too few attempts have ended so to suspect another cause."""
+    """Whether a failed load from the external cache is plausible.
+
+    The engine has then aborted only this request, and not yet in so many attempts that another cause is likelier.
+    """
     may_be_failed_transfer: bool = False
-    """A decode engine has ended only this request, before the client got anything of the attempt."""
+    """Whether a failed KV transfer is plausible: decode has aborted only this request, before any event."""
 
 
 _EVIDENT_CAUSES = {

@@ -1,6 +1,7 @@
-"""Keep new requests while all their ranks are full, and give each free place to the client with the fewest running.
+"""Queue new requests while all their ranks are full, and give each free place to the client with the fewest running.
 
-The queue decides only when a request begins. The balancer then chooses its rank.
+A place is room for a request at a rank, below its `max_load`. The queue decides only when a request begins. The
+balancer then chooses its rank.
 """
 
 from __future__ import annotations
@@ -21,13 +22,18 @@ from yrnode.relay.shared_turns import ClientTurn, SharedTurns
 from yrnode.relay.waiting_line import QueuedRequest, WaitingLine
 
 PERIOD_S = 0.25
-"""While requests are kept, the process renews its turns so often, and finds the places that nothing has announced."""
+"""How often a process with queued requests publishes its turns again, and checks for unannounced free places."""
 FAILED_PLACE_S = 1.0
-"""A rank that fails at once would otherwise always have room, and draw all kept requests before it is removed."""
+"""How long the place of a failed attempt stays taken.
+
+A rank that fails at once would otherwise always have room, and draw all queued requests before it is removed.
+"""
 STANDSTILL_S = 20.0
 STANDSTILL_PLACES = 2
-"""A full rank gets these further places once no attempt has begun or ended there for `STANDSTILL_S`. Its requests may
-be stuck, and the daemon finds that sooner if new ones stall too."""
+"""The extra places that a full rank gets once no attempt has begun or ended there for `STANDSTILL_S`.
+
+Its requests may be stuck, and the daemon finds that sooner if new ones stall too.
+"""
 REPORTED_CLIENTS = 8
 
 
@@ -36,14 +42,14 @@ class FairQueue:
 
     def __init__(self, settings: RelaySettings, balancer: Balancer) -> None:
         self.length = 0
-        """How many requests this process keeps."""
+        """The number of requests that are queued in this process."""
         self._max_wait_s = settings.max_wait
         self._balancer = balancer
         self._shared = SharedTurns(settings.processes)
         self._lines: dict[tuple[str, ...], WaitingLine] = {}
         self._published: dict[str, ClientTurn] = {}
         self._open_requests: Counter[str] = Counter()
-        """The kept and the running ones, by client."""
+        """The number of queued and running requests of each client."""
         self._next_dispatch: asyncio.Handle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._must_wake_others = False
@@ -60,7 +66,7 @@ class FairQueue:
 
     @asynccontextmanager
     async def admit(self, client: RelayClient) -> AsyncIterator[None]:
-        """Wait for the request's turn, and count it as running meanwhile. Its first attempt must begin at once."""
+        """Wait for the request's turn, and count it as running during the block, which must send it at once."""
         groups = select_groups(self._balancer.table, client.demand, client.access.may_use)
         request = QueuedRequest(tuple(groups), client.trace.record.client, client.demand.load)
         self._open_requests[request.client] += 1
@@ -84,7 +90,7 @@ class FairQueue:
 
     @contextmanager
     def watch_attempt(self, target: Target | None) -> Iterator[None]:
-        """Offer the attempt's place to the kept requests at its end."""
+        """Record an attempt's beginning and end at its rank, and then offer its place to the queued requests."""
         if target is None or target.max_load is None:
             yield
             return
@@ -96,14 +102,14 @@ class FairQueue:
             self._announce_place()
 
     def hold_failed_place(self, target: Target | None, demand: Demand) -> None:
-        """Keep the place of a failed attempt taken for a moment."""
+        """Keep the place of a failed attempt taken for `FAILED_PLACE_S`, if requests are queued."""
         if target is not None and target.max_load is not None and self._has_waiting:
             place = ExitStack()
             place.enter_context(self._balancer.count_load(target, demand.measure_load(target)))
             asyncio.get_running_loop().call_later(FAILED_PLACE_S, place.close)
 
     async def prepare_drain(self, state: RelayClusterState) -> None:
-        """Before the balancer gets this state, send off the requests whose last ranks it takes away for a drain.
+        """Send the queued requests whose last ranks this state removes for a drain, before the balancer gets it.
 
         The drain then finishes them, as it would have without the queue.
         """
@@ -117,7 +123,7 @@ class FairQueue:
         await asyncio.sleep(0)
 
     def list_busiest_clients(self) -> dict[str, int]:
-        """Return the clients with the most open requests, but only while any process keeps requests."""
+        """Return the clients with the most open requests, but only while any process has queued requests."""
         return dict(self._open_requests.most_common(REPORTED_CLIENTS)) if self._has_waiting else {}
 
     @property
@@ -223,7 +229,7 @@ class FairQueue:
         self._must_wake_others = False
 
     def _list_limited_ranks(self, groups: Collection[str]) -> Sequence[Target]:
-        """List the ranks whose places a request waits for. Without any, nothing is kept, as in an outage."""
+        """List the ranks for whose places a request waits. If there is none, as in an outage, it is not queued."""
         table = self._balancer.table
         permitted = [rank for rank in table.ranks if rank.group in groups]
         # An avoided replica may reject each request at once, and so always have room.

@@ -1,8 +1,8 @@
-"""Pass the usual read of a stream from the rank's socket straight to the client's.
+"""Forward the typical chunk of a stream from the rank's socket straight to the client's, bypassing aiohttp.
 
 Nearly every read is one HTTP chunk with one event and its step mark. Parsing it with aiohttp, and waking a task for
-it, costs about as much CPU time as all the rest. Every other read takes that general path, and so does any read
-while the client is slow. aiohttp does not notice a chunk that is missing as a whole.
+it, costs about as much CPU time as all the rest. Every other read takes that general path, and so does any read while
+the client is slow. aiohttp does not notice a chunk that is missing as a whole.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from yrnode.injected.middleware import marks
 from yrnode.relay.client import RelayClient
 
 READ_BYTES = 1 << 16
-"""asyncio allocates 256 kB for each read, which glibc maps and unmaps each time."""
+"""The size of one socket read. asyncio's default is 256 kB, which glibc maps and unmaps for each read."""
 _USUAL_CHUNK = re.compile(
     rb"(?P<size>[0-9a-fA-F]+)\r\n(?P<event>(?:event: .*\n)?data: .*\n\n)%s(?P<mark>\[.*)\n\n\r\n" % marks.PREFIX
 )
@@ -25,11 +25,14 @@ _FRAME_BYTES = len(b"\r\n\r\n")
 
 
 class FastPath(asyncio.Protocol):
-    """Stands between the transport of a stream and aiohttp's protocol until the stream ends."""
+    """A protocol that intercepts the reads of a stream's connection, and gives aiohttp only the unusual ones."""
 
     def __init__(self, client: RelayClient, content: aiohttp.StreamReader, transport: Any) -> None:
         self.passed_bytes = -1
-        """How many bytes of `content` the general path has passed on. No read may overtake the others."""
+        """How many bytes of `content` the general path has forwarded.
+
+        The fast path is used only when that is all of them, so that events keep their order.
+        """
         self._client = client
         self._content = content
         self._transport = transport
@@ -41,7 +44,10 @@ class FastPath(asyncio.Protocol):
 
     @classmethod
     def attach(cls, client: RelayClient, upstream: aiohttp.ClientResponse) -> FastPath | None:
-        """Return None unless both sides have chunks, and the stream is still open."""
+        """Install the fast path on the rank's connection.
+
+        Return None unless it is open and both sides are chunked.
+        """
         if any(side.headers.get("Transfer-Encoding") != "chunked" for side in (upstream, client.response)):
             return None
         transport = upstream.connection.transport if upstream.connection else None

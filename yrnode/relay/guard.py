@@ -16,11 +16,11 @@ from yrnode.relay.protocol.paths import PathKind, classify_path
 from yrnode.relay.records.trace import get_trace
 
 RULES_TIMEOUT_S = 10.0
-"""How long a request waits for the first rules of a new relay."""
+"""How long a request waits at a new relay for the daemon to send the first access rules."""
 
 
 class EntryGuard:
-    """The guard of one process. It keeps the last rules while the daemon is away."""
+    """Authenticates and authorizes the requests of one process. It keeps the last rules while the daemon is down."""
 
     def __init__(self, *, awaits_rules: bool) -> None:
         self._awaits_rules = awaits_rules
@@ -31,7 +31,7 @@ class EntryGuard:
         self._gateways = TrustedGateways()
 
     def update(self, rules: AccessRules | None) -> None:
-        """`rules`: None if the daemon does not know them."""
+        """Apply the daemon's access rules. None means that the daemon does not have them, and changes nothing."""
         if rules is not None:
             self._rules = rules
             self._ring.update(rules)
@@ -40,7 +40,7 @@ class EntryGuard:
             self._has_rules.set()
 
     async def admit(self, request: web.BaseRequest) -> Access:
-        """Return the rights of the request, or raise RelayError. In both cases, its record names the client."""
+        """Return the request's permissions, or raise RelayError. In both cases, the client is added to its record."""
         get_trace(request).is_test = self._is_test(request)
         rules = await self._wait_for_rules()
         keys = _read_keys(request)
@@ -73,7 +73,10 @@ class EntryGuard:
         return not request.body_exists and classify_path(request.rel_url.raw_path, health_path) is PathKind.HEALTH
 
     def _is_test(self, request: web.BaseRequest) -> bool:
-        """Any client can send the query of a test, so it counts only if it comes directly from a node."""
+        """Return whether this is a test request of yrnode.
+
+        Any client can add a test's query string, so the request must also come directly from a node.
+        """
         if request.query.get("probe") != "yrnode" or "X-Forwarded-For" in request.headers:
             return False
         remote = request.remote or ""
@@ -102,14 +105,14 @@ class EntryGuard:
 
 
 def _read_keys(request: web.BaseRequest) -> tuple[str, ...]:
-    """A client may send both headers, and a placeholder in one of them."""
+    """Return the API keys from `Authorization` and `x-api-key`. A client may send a placeholder in one of them."""
     scheme, _, token = request.headers.get("Authorization", "").partition(" ")
     keys = (token if scheme.lower() == "bearer" else "", request.headers.get("x-api-key", ""))
     return tuple(filter(None, map(str.strip, keys)))
 
 
 def _needs_no_key(request: web.BaseRequest, kind: PathKind) -> bool:
-    """Neither a load balancer's health check nor a browser's CORS preflight has credentials."""
+    """Return whether this is a load balancer's health check or a CORS preflight, which have no credentials."""
     if request.body_exists:
         return False
     return kind is PathKind.HEALTH or (kind is PathKind.CLIENT and is_preflight(request))

@@ -1,4 +1,4 @@
-"""Which headers the relay passes on, and which it adds."""
+"""Select the HTTP headers that the relay forwards, and add its own."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from aiohttp import web
 
 MAX_HEADER_BYTES = 1 << 16
-"""The limit for one header. Tokens and cookies of a gateway exceed aiohttp's default of 8 kB."""
+"""The size limit for one header. Tokens and cookies of a gateway exceed aiohttp's default of 8 kB."""
 _HOP_BY_HOP = frozenset(
     (
         *("connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "expect", "content-length"),
@@ -17,7 +17,7 @@ _HOP_BY_HOP = frozenset(
 
 
 def copy_headers(headers: Mapping[str, str], *without: str) -> list[tuple[str, str]]:
-    """Copy the headers that are not about one connection. `without`: further names, in lower case."""
+    """Copy all headers but the hop-by-hop ones. `without` has further names to omit, in lower case."""
     named = ",".join(value for name, value in headers.items() if name.lower() == "connection")
     dropped = _HOP_BY_HOP.union(without, map(str.strip, named.lower().split(",")))
     return [(name, value) for name, value in headers.items() if name.lower() not in dropped]

@@ -13,7 +13,10 @@ _M_MMAP_THRESHOLD = -3
 
 
 def keep_spare_memory() -> None:
-    """By default, glibc returns a body's pages to the kernel, and the next request has a page fault for each."""
+    """Make glibc keep freed memory for reuse.
+
+    By default, glibc returns a body's pages to the kernel, and the next request has a page fault for each.
+    """
     libc = ctypes.CDLL(None)
     with contextlib.suppress(AttributeError):
         libc.mallopt(_M_MMAP_THRESHOLD, MAX_HEAP_BLOCK_BYTES)

@@ -10,7 +10,7 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 
 def parse_body(body: bytes) -> object:
-    """Return or raise what `json.loads` does, in less time."""
+    """Parse a request body as vLLM does: return or raise what `json.loads` would, in less time."""
     try:
         return from_json(body, allow_inf_nan=True, cache_strings="all")
     except ValueError:
@@ -19,5 +19,5 @@ def parse_body(body: bytes) -> object:
 
 
 def encode_body(value: object) -> bytes:
-    """Return UTF-8, in which a lone surrogate is escaped."""
+    """Encode a value as compact JSON in UTF-8, in which a lone surrogate is escaped."""
     return _ENCODER.encode(value).encode(errors="backslashreplace")

@@ -13,7 +13,10 @@ COMMENT_PERIOD_S = 1.0
 
 
 class KeepAlive:
-    """One timer serves all streams of a process, since a timer for each would cost as much as a chunk a second."""
+    """Sends the keep-alive comments of all streams in a process.
+
+    It has one timer, because a timer for each stream would cost as much as a chunk a second.
+    """
 
     def __init__(self, get_cors_rules: Callable[[], Sequence[CorsRules]]) -> None:
         self._get_cors_rules = get_cors_rules
@@ -23,7 +26,11 @@ class KeepAlive:
 
     @contextmanager
     def watch(self, client: RelayClient, hold_s: float) -> Iterator[None]:
-        """The first comment waits for `hold_s`, because no error can have its own status after it."""
+        """Send comments during the block whenever the client's stream is idle.
+
+        The first one waits for `hold_s`, because it sends status 200, after which an error cannot have its own
+        status.
+        """
         if not client.is_stream:
             yield
             return

@@ -1,4 +1,4 @@
-"""The API keys of the groups, also during their rollout.
+"""The API keys of the groups, also while a rollout rotates them.
 
 Example: the replicas blue and green change from key A to key B. The relay sends each rank the key that it accepts.
 
@@ -19,13 +19,13 @@ from collections.abc import Collection, Iterable, Mapping
 from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
-"""A rank or a router with the previous key may still get requests for a moment after its rollout has begun."""
+"""How long after a change of the keys a request may still reach a rank or a router with the previous key."""
 
 
 class KeyRing:
     def __init__(self) -> None:
         self.groups: Mapping[str, GroupKeys] = {}
-        """The groups that give answers. Only their keys admit clients."""
+        """The keys of all groups but those for prefill. Only these keys admit clients."""
         self._with_prefill: Mapping[str, GroupKeys] = {}
         self._positions: dict[str, int] = {}
         self.has_outdated_router = False
@@ -48,7 +48,10 @@ class KeyRing:
         return time.monotonic() - self._changed_at < CHANGE_WINDOW_S
 
     def find_groups(self, offered: Collection[str]) -> set[str]:
-        """Find the groups that have one of these keys, and their replicas that differ only until a rollout."""
+        """Find the groups to which the offered keys give access.
+
+        That includes replicas whose keys differ only because their rollout is not complete.
+        """
         opened = [
             (group["models"], group["next_keys"])
             for group in self.groups.values()
@@ -57,7 +60,7 @@ class KeyRing:
         return {name for name, group in self.groups.items() if (group["models"], group["next_keys"]) in opened}
 
     def find_position(self, offered: Collection[str]) -> int | None:
-        """Find the position of the first valid key among the configured ones, which names it without revealing it."""
+        """Return the position of the first valid key among the configured ones. Logs show it in place of the key."""
         key = find_secret(offered, self._positions)
         return None if key is None else self._positions[key]
 
@@ -68,7 +71,7 @@ class KeyRing:
 
 
 def find_secret(offered: Iterable[str], valid: Collection[str]) -> str | None:
-    """Return the first offered text that is valid. The duration of a comparison does not reveal a part of it."""
+    """Return the first offered secret that is valid, or None. The comparison takes constant time."""
     for text in offered:
         if any(hmac.compare_digest(_encode(text), _encode(secret)) for secret in valid):
             return text
@@ -88,7 +91,10 @@ def _number_keys(groups: Collection[GroupKeys]) -> dict[str, int]:
 
 
 def _keep_running_keys(known: GroupKeys, reported: GroupKeys) -> GroupKeys:
-    """A new daemon reads an edited script of `env_from`, while running ranks keep the key of their start."""
+    """Merge the reported keys of a group with the known ones, which stay valid until its ranks restart.
+
+    A new daemon may read an edited script of `env_from`, while running ranks keep the key of their start.
+    """
     if not reported["generation"]:
         return known if known["generation"] else reported
     if known["generation"] != reported["generation"]:

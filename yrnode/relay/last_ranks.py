@@ -1,4 +1,4 @@
-"""Which rank got the last turn of each conversation, and so has its prompt in the prefix cache."""
+"""Remember which rank got the last turn of each conversation, and so has its prompt in the prefix cache."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ENTRY_BYTES = 4
 
 
 class LastRanks:
-    """The processes of a relay share this table, so it is created before they fork.
+    """A hash table from conversations to ranks in shared memory. Create it before the relay's processes fork.
 
     An entry is a checksum of a conversation and its rank. Once another conversation has replaced it, it matches no
     rank, and the first conversation is unknown again.

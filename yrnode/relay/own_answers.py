@@ -1,4 +1,4 @@
-"""The requests that no single rank can answer: the list of all models, and without a router the health."""
+"""Respond to the requests that no single rank can: the list of all models, and without a router the health check."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _KEPT_HEADERS = ("access-control-", "vary")
 
 @dataclass
 class _ModelList:
-    """What one server has answered. `cards`: its models in OpenAI's form, by name."""
+    """The response of one server to `/v1/models`. `cards` has its models in OpenAI's format, by name."""
 
     cards: dict[str, Any] = field(default_factory=dict)
     headers: dict[str, str] = field(default_factory=dict)
@@ -35,7 +35,7 @@ class _ModelList:
 
 
 async def answer_itself(context: RelayContext, request: web.Request, access: Access) -> web.Response | None:
-    """Return None for a request that is passed on."""
+    """Return the relay's own response to a request for the models or the health, or None to forward the request."""
     table = context.balancer.table
     if request.method not in ("GET", "HEAD"):
         return None
@@ -49,7 +49,11 @@ async def answer_itself(context: RelayContext, request: web.Request, access: Acc
 
 
 async def _collect_lists(context: RelayContext, request: web.Request, access: Access) -> list[_ModelList]:
-    """Ranks know their limits and their loaded adapters. The cluster file adds the models that are away."""
+    """Fetch the list of models from one rank of each group, or from a router that has its own.
+
+    Only a rank has a model's limits and its loaded adapters. The cluster file supplies the names for a group that is
+    down.
+    """
     table = context.balancer.table
     if (table.has_custom_router or (table.has_stages and not table.has_several_models)) and context.balancer.router:
         own = await _request_list(context, request, access, context.balancer.router)
@@ -65,7 +69,7 @@ async def _collect_lists(context: RelayContext, request: web.Request, access: Ac
 
 
 async def _request_list(context: RelayContext, request: web.Request, access: Access, target: Target) -> _ModelList:
-    """The list is empty if the server does not answer in OpenAI's form."""
+    """Fetch one server's list of models. It is empty if the server does not respond in OpenAI's format."""
     found = _ModelList()
     headers = access.authorize(build_request_headers(request, "accept-encoding"), target.group, "")
     url = target.url + MODELS_PATH

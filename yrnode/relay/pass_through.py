@@ -1,4 +1,4 @@
-"""Pass on a request that is carried out at most once: any but inference, and the daemon's tests."""
+"""Forward the requests that must run at most once: all that are not inference, and the daemon's tests."""
 
 from __future__ import annotations
 
@@ -38,9 +38,10 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
 
 
 async def _pass_preflight(context: RelayContext, client: RelayClient) -> web.StreamResponse:
-    """A browser sends no inference after a failed preflight, so during an outage it is answered here, or waits.
+    """Forward a CORS preflight. During an outage, respond to it from the ranks' rules, or let it wait.
 
-    It does not count for `max_waiting`, or clients without a key could take all places.
+    A browser sends no inference request after a failed preflight. The wait does not count for `max_waiting`, or
+    clients without a key could take all places.
     """
     ends_at = time.monotonic() + context.settings.max_wait
     while True:
@@ -84,7 +85,10 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
 
 
 async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Upstream) -> bool:
-    """Return False without copying anything if the stored response must be sought at another rank."""
+    """Send the request, forward its response, and return True.
+
+    Return False without forwarding anything if another rank must be searched for a stored response.
+    """
     sent_at = time.monotonic()
     async with upstream.open() as response:
         upstream.record.status = response.status

@@ -1,7 +1,7 @@
-"""Limit how many requests begin again at once after a fault.
+"""Limit how many requests are sent again at once after a fault.
 
-Up to `max_resuming` replays hold a permit at a time. Suspects get theirs in batches, and a batch excludes all other
-permits, so that a crash points to it. A lock on a file extends this to all processes of the relay.
+Up to `max_resuming` replays hold a permit at a time. Suspects (see `quarantine.py`) get theirs in batches, and a
+batch excludes all other permits, so that a crash points to it. A file lock extends this to all processes.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from yrnode.relay.protocol.messages import RelaySettings
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 
 BATCHES = 8
-"""The suspects of a crash are divided into so many batches. So a few are sent one by one, which saves a crash."""
+"""The number of batches into which the suspects of a crash are divided.
+
+Up to this many suspects are thus sent one by one, which saves a crash.
+"""
 LOCK_PERIOD_S = 0.05
 
 
 @dataclass
 class Permit:
-    """The right to begin again, until the request has shown that it is harmless or has failed. A new one is empty."""
+    """Allows one request to be sent again, until it makes progress or fails. A new `Permit` is not held yet."""
 
     is_held: bool = False
     batch_size: int = 0
@@ -60,7 +63,7 @@ class Permits:
         permit.is_held = True
 
     async def acquire_for_suspect(self, permit: Permit, fingerprint: str) -> None:
-        """Wait for the request's batch, or until a copy of the request has been cleared or blocked."""
+        """Acquire the permit when the suspect's batch begins, or once a copy of it has been cleared or blocked."""
         suspect = _Suspect(fingerprint, permit)
         permit.resources.callback(suspect.finished.set)
         self._suspects.append(suspect)
@@ -92,7 +95,10 @@ class Permits:
         return min(math.ceil(requests / self._settings.divide(BATCHES)), self._settings.max_resuming)
 
     def _select_batch(self, size: int) -> list[_Suspect]:
-        """Select one copy of each request. Isolated requests come last, because one of them is probably deadly."""
+        """Select the next batch, with one copy of each request.
+
+        Isolated requests come last and alone, because one of them is probably the poison request.
+        """
         distinct = {
             suspect.fingerprint: suspect
             for suspect in self._suspects

@@ -1,4 +1,6 @@
-"""Narrow down the ranks of a request by what the daemon and earlier attempts have found. This module is pure.
+"""Narrow down a request's candidate ranks by the findings of the daemon and of earlier attempts.
+
+This module is pure.
 
 No function here returns an empty list for a list with ranks, so a model never loses its last replica.
 """

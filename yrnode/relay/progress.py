@@ -15,7 +15,7 @@ from typing import Any
 
 
 class ProgressCounters:
-    """One counter for each process. This is created before they fork."""
+    """One counter of socket operations for each process. Create it before the processes fork."""
 
     def __init__(self, processes: int) -> None:
         self._counts = memoryview(mmap.mmap(-1, processes * struct.calcsize("Q"))).cast("Q")
@@ -28,7 +28,7 @@ class ProgressCounters:
             connection.sendall(json.dumps(self._counts.tolist()).encode() + b"\n")
 
     def create_socket_class(self, process: int) -> type[socket.socket]:
-        """Return a class whose successful operations count for the process. They include those of TLS handshakes."""
+        """Return a socket class that counts each successful operation for the process, also in TLS handshakes."""
         counts = self._counts
 
         def count_calls(operation: Callable[..., Any]) -> Any:

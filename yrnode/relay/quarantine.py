@@ -1,4 +1,6 @@
-"""Which requests may have crashed an engine. A request is known by the fingerprint of its body.
+"""Track the requests that may have crashed an engine, to find the poison request. Each is known by its body's hash.
+
+Example: 192 requests have just begun when an engine raises an exception, and one of them is a poison request.
 
 Example: 192 requests have just begun when an engine raises an exception, and one of them is deadly.
 
@@ -34,7 +36,10 @@ class QuarantineState(IntEnum):
 
 
 def choose_state_after_crash(batch_size: int) -> QuarantineState:
-    """Return the state of a request that had just begun. `batch_size` is 0 unless it was sent as a suspect."""
+    """Return the new state of a request that had just begun when an engine crashed.
+
+    `batch_size` is the size of its batch of suspects, or 0 if it was not a suspect.
+    """
     if batch_size == 0:
         return QuarantineState.SUSPECT
     if batch_size == 1:
@@ -43,7 +48,7 @@ def choose_state_after_crash(batch_size: int) -> QuarantineState:
 
 
 class Quarantine:
-    """The states of all requests. The processes of a relay share them, so this is created before they fork."""
+    """The quarantine states of all requests, in shared memory. Create it before the relay's processes fork."""
 
     def __init__(self) -> None:
         self._table = mmap.mmap(-1, _ENTRY.size * _ENTRIES)

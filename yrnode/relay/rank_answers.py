@@ -1,4 +1,4 @@
-"""Record which ranks answer requests. That distinguishes a bad request from a broken rank."""
+"""Record which ranks still complete requests. That distinguishes a bad request from a broken rank."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from yrnode.relay.state_updates import list_serving_groups
 def list_possible_ranks(
     target: Target, marked_group: str, state: RelayClusterState | None, model: str = ""
 ) -> list[str]:
-    """List the ranks of which one has had an attempt. The list is empty if they are not known.
+    """List the ranks that may have received an attempt. The list is empty if they are not known.
 
     Behind a router, only the marks of a stream narrow them down. Where the daemon lists no ranks, as for a custom
     router, a group stands for its ranks.
@@ -27,7 +27,10 @@ def list_possible_ranks(
 
 
 class RankAnswers:
-    """When the newest request was sent that each rank has answered. A broken rank may still finish older ones."""
+    """Records for each rank when the newest request that it has served was sent.
+
+    The time of sending counts, because a broken rank may still finish older requests.
+    """
 
     def __init__(self) -> None:
         self._sent_at: dict[str, float] = {}

@@ -1,4 +1,4 @@
-"""Choose a rank for a conversation: it stays with its prompt, unless waiting there costs more than moving.
+"""Choose a rank for a conversation: the one that has its prompt cached, unless waiting there costs more than moving.
 
 Both costs are times, expressed as the bytes of a body whose prompt takes as long to compute.
 
@@ -16,38 +16,41 @@ from yrnode.relay.protocol.messages import DEFAULT_CAPACITY
 from yrnode.relay.protocol.saturation import SMALL_BATCH
 
 RESPONSE_COST = 1_000_000
-"""The time of a typical response: in 30 s, a rank computes about 250,000 prompt tokens."""
+"""The time of a typical response, in bytes of prompt: in 30 s, a rank computes about 250,000 prompt tokens."""
 STEP_COST = 32_000
-"""The time of about one step of prefill."""
+"""The time of about one step of prefill, in bytes of prompt."""
 EXTERNAL_CACHE_SPEEDUP = 10
 """Loading a prompt from the external cache is assumed to be this much faster than computing it."""
 NEW_CONVERSATION_WEIGHT = 2
-"""A new conversation counts each load twice, which leaves room for the conversations that are between two turns."""
+"""The factor on each rank's load for a new conversation, which leaves room for those between two turns."""
 FULL_RANKS_MOVE_WEIGHT = 4
-"""While all ranks are full, computing a prompt again also delays the kept requests."""
+"""The factor on the cost of a move while all ranks are full, when a further prefill also delays the queue."""
 LOAD_FACTOR = 1.25
 LARGE_BATCH = 32
-"""So many long prompts may fill a rank's memory. Beside idle ranks, a larger capacity does not shorten the wait."""
+"""The number of long prompts that may fill a rank's memory.
+
+While other ranks are idle, a larger capacity therefore does not shorten the estimated wait.
+"""
 
 
 @dataclass(frozen=True)
 class Target:
-    """Where an attempt is sent: a rank of a group, or without a group the router."""
+    """The destination of an attempt: a rank, or the router if `group` is empty."""
 
     url: str
     group: str = ""
     prefill: Target | None = field(default=None, compare=False)
     """The rank that computes the prompt, if this is a decode rank."""
     capacity: int = field(default=DEFAULT_CAPACITY, compare=False)
-    """How many requests it computes at once."""
+    """How many requests the rank computes at once."""
     has_external_cache: bool = field(default=False, compare=False)
     name: str = field(default="", compare=False)
-    """The rank's component."""
+    """The name of the rank's component, such as `rank/serve/0`."""
     max_load: int | None = field(default=None, compare=False)
-    """At this load it has no place for a kept request. None if the fair queue does not apply to it."""
+    """The load at which the fair queue sends the rank no further request, or None if the queue does not apply."""
 
     def is_among(self, names: Collection[str]) -> bool:
-        """Whether these names of groups and ranks include it."""
+        """Return whether the names include this rank or its group."""
         return self.group in names or self.name in names
 
 
@@ -60,11 +63,14 @@ class CachedPrompt:
 
 
 WaitEstimator = Callable[[Mapping[Target, int]], dict[Target, float]]
-"""From the loads of two or more ranks, it returns how long a further request would wait at each."""
+"""A function from the loads of two or more ranks to the time that a further request would wait at each."""
 
 
 def estimate_replica_waits(loads: Mapping[Target, int]) -> dict[Target, float]:
-    """A load is a number of requests. A rank that runs N requests finishes one in 1/N of the time of a response."""
+    """Estimate how long a further request would wait at each rank, from its number of open requests.
+
+    A rank that runs N requests finishes one in 1/N of the time of a response.
+    """
     total_load = sum(loads.values())
     total_capacity = sum(rank.capacity for rank in loads)
     waits = {}
@@ -79,7 +85,10 @@ def estimate_replica_waits(loads: Mapping[Target, int]) -> dict[Target, float]:
 
 
 def estimate_prefill_waits(loads: Mapping[Target, int]) -> dict[Target, float]:
-    """A load is the bytes of the bodies. Much of them may be cached, so only a clear lead over the others counts."""
+    """Estimate how long a further prompt would wait at each prefill rank, from the bytes of its open requests.
+
+    Much of them may be cached, so only a clear lead over the other ranks counts.
+    """
     total = sum(loads.values())
     leads = {rank: load - LOAD_FACTOR * (total - load) / (len(loads) - 1) for rank, load in loads.items()}
     return {rank: lead if lead > STEP_COST else 0 for rank, lead in leads.items()}
@@ -137,7 +146,10 @@ def _estimate_move(cached: CachedPrompt, destination: Target) -> float:
 
 
 def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Target]:
-    """Keep the ranks that have not failed, or longest ago. The group counts first, since its ranks fail together."""
+    """Keep the ranks that have not failed the request, or else those whose failure is oldest.
+
+    The failure of a group is compared first, because its ranks fail together.
+    """
     by_group = {target.group: number for number, target in enumerate(failed, start=1)}
     by_rank = {target: number for number, target in enumerate(failed, start=1)}
     last_failures = {rank: (by_group.get(rank.group, 0), by_rank.get(rank, 0)) for rank in ranks}
@@ -146,5 +158,5 @@ def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Tar
 
 
 def _score_rank(conversation: bytes, rank: Target) -> bytes:
-    """Relays of different versions agree only while this function stays the same."""
+    """Return the rank's rendezvous hash for a conversation. Never change it: relays of all versions must agree."""
     return hashlib.sha256(conversation + rank.url.encode()).digest()

@@ -18,11 +18,11 @@ from yrnode.relay.protocol.record import AttemptRecord, RequestRecord
 from yrnode.relay.protocol.request_id import shorten_id
 
 BURST_LINES = 2048
-"""An outage ends all waiting requests at once, and each of them should get its line."""
+"""How many lines with one error code are logged at once. An outage ends all waiting requests together."""
 LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
 ACCESS_BATCH_S = 0.2
-"""A line costs a fraction of the CPU time if it is encoded and written together with others."""
+"""How long access log lines are collected. Encoding and writing them together costs far less CPU time."""
 TIME_DIGITS = 6
 _NOT_ADMITTED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
@@ -40,15 +40,15 @@ class RequestLog:
         self._output = open_output(sys.stdout.fileno())
         self._flood_lines = 0
         self._backlog_ends_at: dict[str, float] = {}
-        """By code: when all its lines would have been written at the steady rate."""
+        """The rate limit's state: for each error code, when its lines so far would end at `LINES_PER_S`."""
         self._omitted: Counter[str] = Counter()
 
     def update(self, settings: AccessLogSettings | None) -> None:
-        """`settings`: None from a daemon of 0.5.0, which leaves the previous ones in force."""
+        """Apply the daemon's settings for the access log. A daemon of 0.5.0 sends none, which keeps the last ones."""
         self._settings = settings or self._settings
 
     def add(self, record: RequestRecord, *, is_routine: bool = False) -> None:
-        """`is_routine`: it is a health check, or a request of yrnode itself."""
+        """Log an ended request. `is_routine` keeps a health check or yrnode's own request out of the access log."""
         is_over_limit = bool(record.code) and not self._print_failure(record)
         if is_routine or not self._settings["max_bytes"]:
             return
@@ -67,7 +67,10 @@ class RequestLog:
             append_lines(Path(settings["directory"]), settings["max_bytes"], data)
 
     def _print_failure(self, record: RequestRecord) -> bool:
-        """Return whether it is within the limit. The error's message is never logged, as it may quote the request."""
+        """Log a lost or refused request unless the rate limit is exceeded, and return whether it was logged.
+
+        The error's message is never logged, as it may quote the request.
+        """
         now = time.monotonic()
         ends_at = max(now, self._backlog_ends_at.get(record.code, now))
         if (ends_at - now) * LINES_PER_S < BURST_LINES:
@@ -89,7 +92,7 @@ class RequestLog:
 
 
 def _encode_line(record: RequestRecord) -> bytes:
-    """Its times are rounded in place, which does not matter to the other readers."""
+    """Encode a record as a line of JSON. This rounds its times in place, which harms none of its other readers."""
     record.time = round(record.time, TIME_DIGITS)
     record.wait_s = round(record.wait_s, TIME_DIGITS)
     for attempt in record.attempts:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 RETRY_SHARE = 0.2
 MIN_RETRIES_PER_S = 5.0
-"""These are allowed in addition, so that the queue also moves without new requests."""
+"""The retries that are allowed on top of `RETRY_SHARE`, so that they continue without new requests."""
 MAX_BURST = 32
 
 
@@ -22,11 +22,11 @@ class RetryBudget:
         self._add_credit(RETRY_SHARE)
 
     def record_successful_retry(self) -> None:
-        """Give its credit back, so that the queue empties at the pace of the ranks once a fault is over."""
+        """Refund a retry's credit, so that the queue empties at the pace of the ranks once a fault is over."""
         self._add_credit(1)
 
     def take_credit(self, now: float) -> bool:
-        """Take a place only if it is due at once. Return whether that is so."""
+        """Take the credit for one retry if it is available at once, and return whether it was."""
         place = self.take_place(now)
         is_due = self.is_due(place, now)
         self.leave_place(place)

@@ -19,10 +19,15 @@ from enum import Enum, auto
 from yrnode.relay.failure_cause import FailureCause
 
 MAX_FAILED_LOADS = 4
-"""vLLM gives the same error for a grammar that fails. So a further one is diagnosed like any error of a rank."""
+"""How many aborts of one request are taken for failed cache loads.
+
+vLLM returns the same error for a grammar that fails, so a further one is diagnosed like any error of a rank.
+"""
 TRANSFER_OUTAGE_S = 60.0
-"""A request outlasts an outage of the KV transfer that ends within this time. It allows about 20 attempts, so that
-hardly any request meets a fault in all of them while a link comes and goes."""
+"""How long a request is retried while its KV transfer fails.
+
+This allows about 20 attempts, so that hardly any request fails in all of them while a link flaps.
+"""
 
 
 class RetryDecision(Enum):
@@ -66,16 +71,16 @@ class RetryHistory:
 
     failures: Counter[FailureCause] = field(default_factory=Counter)
     was_in_batch: bool = False
-    """It was sent together with other suspects."""
+    """Whether the request was sent in a batch with other suspects of a crash."""
     was_moved_for_hang: bool = False
-    """An attempt has ended with a hang before its first token."""
+    """Whether an attempt has ended with a hang before its first token."""
     hung_groups: set[str] = field(default_factory=set)
-    """Their hangs have ended its attempts."""
+    """The groups whose hang has ended an attempt of the request."""
     refusing_groups: set[str] = field(default_factory=set)
-    """These have refused to continue its stream."""
+    """The groups that have refused to resume the request's stream."""
     last_cause: FailureCause | None = None
     last_cause_since: float = 0.0
-    """The time of the first of the failures in a row that had `last_cause`. Overload does not count."""
+    """When the current series of failures with `last_cause` began. An overload does not interrupt the series."""
 
     def record_failure(self, cause: FailureCause, failed_at: float) -> None:
         self.failures[cause] += 1
@@ -94,14 +99,14 @@ class RetryHistory:
 
     @property
     def retries(self) -> int:
-        """How often it was sent again, not counting waits and replays."""
+        """The number of the request's retries. Attempts after a wait or a replay do not count."""
         return sum(count for cause, count in self.failures.items() if _RULES[cause].decision is RetryDecision.RETRY)
 
 
 def decide_retry(
     cause: FailureCause, history: RetryHistory, failed_at: float, *, can_continue: bool, has_error: bool
 ) -> RetryDecision:
-    """Return what follows a failure that is not in the history yet.
+    """Decide whether and how to send a request again, after a failure that is not in its history yet.
 
     `can_continue`: another attempt could complete what the client has received. `has_error`: the attempt has ended
     with an error that the client may see.

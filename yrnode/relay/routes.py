@@ -1,4 +1,4 @@
-"""Decide which groups may answer a request, and whether it reaches them through the router."""
+"""Decide which groups may serve a request, and whether it reaches them through the router."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from yrnode.relay.rank_choice import Target
 
 _COMPLETIONS = ("/v1/chat/completions", "/v1/completions")
 _VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/generate", "/inference/v1/generate")
-"""On other paths vllm-router drops the key and ignores the model."""
+"""The paths that vllm-router handles properly. On others it drops the API key and ignores the model."""
 
 
 @dataclass(frozen=True)
@@ -28,17 +28,17 @@ class RouteTable:
     """The ranks and the router behind the relay, as the daemon has reported them last."""
 
     ranks: Sequence[Target] = ()
-    """The ranks that give answers and may get new requests."""
+    """The replicas' ranks and the decode ranks that may get new requests."""
     prefill_ranks: Mapping[str, Sequence[Target]] = field(default_factory=dict)
     """With `kind: relay`, the ranks that compute the prompts of each decode group."""
     models: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """The names that each group serves, also while it is away. Empty before the daemon's first report."""
+    """The model names of each group, also while it is down. Empty before the daemon's first report."""
     router_kind: str = ""
     has_stages: bool = False
-    """A request through the router needs several groups, such as prefill and decode."""
+    """Whether a request through the router needs several groups, such as prefill and decode."""
     has_prefill: bool = False
     has_custom_router: bool = False
-    """The router may have its own paths, models or keys, so it gets every request."""
+    """Whether the router may have its own paths, models or keys, so that it must get every request."""
     cors_rules: Sequence[CorsRules] = ()
     versions: Mapping[str, GroupVersion] = field(default_factory=dict)
     avoided: frozenset[str] = frozenset()
@@ -50,7 +50,10 @@ class RouteTable:
 
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
-    """Return `ranks` and `prefill_ranks` of a table. A decode rank counts only while it has a prefill rank."""
+    """Build a table's `ranks` and `prefill_ranks` from the daemon's state.
+
+    A decode rank is included only while it has a prefill rank.
+    """
     replicas = [_read_rank(backend) for backend in routes["backends"]]
     staged = [_read_rank(backend) for backend in routes.get("stage_backends", ())]
     prefill_ranks = {
@@ -84,13 +87,13 @@ def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bo
 
 
 def select_limited_model(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> str:
-    """Return the model for whose limits the request counts. It is empty unless there are several to protect."""
+    """Return the model against whose limits the request counts, or an empty string if there is only one model."""
     groups = select_groups(table, demand, may_use) if table.has_several_models else ()
     return table.models[groups[0]][0] if groups else ""
 
 
 def may_bypass_router(table: RouteTable, demand: Demand) -> bool:
-    """Whether one rank alone can answer the request in place of the router."""
+    """Return whether the relay may send the request straight to one rank, although there is a router."""
     is_for_rank = demand.path.startswith("/v1/") or classify_path(demand.path) is PathKind.CLIENT
     return is_for_rank and bool(table.models) and not table.has_stages and not table.has_custom_router
 
@@ -105,7 +108,10 @@ def can_router_deliver(table: RouteTable, demand: Demand, groups: Sequence[str])
 
 
 def _predict_router_groups(table: RouteTable, model: str) -> set[str]:
-    """With several models, vllm-router has the first name of each group. Otherwise a router takes any group."""
+    """Return the groups among which the router would choose for a model.
+
+    With several models, vllm-router selects by the first name of each group. Otherwise a router takes any group.
+    """
     if table.router_kind == "vllm-router" and model and table.has_several_models:
         return {group for group, names in table.models.items() if names[0] == model}
     return set(table.models)

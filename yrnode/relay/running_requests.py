@@ -1,4 +1,4 @@
-"""Describe the inference requests that have not ended, because a response may take longer than a traffic check."""
+"""Report the running inference requests to the daemon, because one may outlast the traffic check of a rollout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One process of the relay: it accepts clients, and answers the daemon."""
+"""One process of the relay: the HTTP server for clients, and the control socket for the daemon."""
 
 from __future__ import annotations
 
@@ -42,16 +42,19 @@ else:
     from async_timeout import timeout
 
 CLIENT_TIMEOUT_S = 60
-"""For a client that neither sends its body nor reads its answer."""
+"""How long the relay waits for a client that stops sending its body or reading its response."""
 LINGER_S = 2.0
-"""At a stop, a connection must be idle for this long, or its next request may be on the way."""
+"""How long a stopping process must be idle before it exits, as a connection's next request may be on the way."""
 ROUTER_IDLE_S = 2.0
-"""uvicorn closes an idle connection after 5 s."""
+"""How long an idle connection to a rank or the router is kept. uvicorn closes one after 5 s."""
 PERIOD_S = 0.25
 MIN_PEAK = 50
 BACKLOG = 4096
 ACCEPTS_PER_ITERATION = 16
-"""The rest of a burst waits in the kernel's backlog, so that open streams keep flowing."""
+"""The most connections that one iteration of the event loop accepts.
+
+The rest of a burst waits in the kernel's backlog, so that open streams keep flowing.
+"""
 MAX_TEST_BYTES = 4096
 READ_BUFFER_BYTES = 1 << 16
 
@@ -68,7 +71,7 @@ class RelayServer:
         self._is_stopping = False
 
     async def run(self) -> None:
-        """Until SIGTERM, and then until the last request has ended."""
+        """Serve until SIGTERM, then stop listening and wait until the last request has ended."""
         app = web.Application()
         app.router.add_route("*", "/{path:(?s:.*)}", self._record_request, expect_handler=_postpone_continue)
         app.on_response_prepare.append(self._add_cors_to_error)
@@ -155,7 +158,10 @@ class RelayServer:
             self._answered_at = time.monotonic()
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
-        """`sizes` gets what has been added to the buffered bytes."""
+        """Read the request body, or raise RelayError if it is too large or too slow.
+
+        The size of each part is charged to the body budget and appended to `sizes`, so that the caller can refund it.
+        """
         settings = self._context.settings
         _send_continue(request)
         body = io.BytesIO()
@@ -197,7 +203,7 @@ class RelayServer:
             writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
 
     def _return_memory(self) -> None:
-        """After a peak, glibc keeps what was freed."""
+        """Schedule a trim of the heap after a peak of requests, because glibc would keep the freed memory."""
         self._peak = max(self._peak, self._active)
         if self._peak >= max(MIN_PEAK, 10 * self._active):
             self._peak = 0
@@ -212,7 +218,10 @@ async def _add_request_id(request: web.Request, response: web.StreamResponse) ->
 
 
 async def _await_data(request: web.Request) -> bytes:
-    """Before Python 3.12, `wait_for` would create a task for each read."""
+    """Wait for the next part of the request body, or raise RelayError after the timeout.
+
+    This avoids `wait_for`, which would create a task for each read before Python 3.12.
+    """
     try:
         async with timeout(CLIENT_TIMEOUT_S):
             return await request.content.readany()
@@ -221,7 +230,7 @@ async def _await_data(request: web.Request) -> bytes:
 
 
 async def _postpone_continue(_: web.Request) -> None:
-    """aiohttp would send 100 Continue before the guard has admitted the request."""
+    """Do nothing, in place of aiohttp's handler that sends 100 Continue before the guard admits the request."""
 
 
 def _send_continue(request: web.Request) -> None:

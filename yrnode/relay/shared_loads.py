@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from yrnode.relay.rank_choice import Target
 
 ROW_ENTRIES = 4096
-"""A process counts its requests at up to this many ranks at once."""
+"""The most ranks at which one process can count requests at the same time."""
 _WORD_BYTES = 8
 
 
 class SharedLoads:
-    """This is created before the processes fork, which also gives them the same seed for `hash`."""
+    """The table of loads in shared memory. Create it before the processes fork, so that they share `hash`'s seed."""
 
     def __init__(self, processes: int) -> None:
         self._rows = [_LoadRow() for _ in range(processes)]
@@ -27,7 +27,10 @@ class SharedLoads:
         self._own = self._rows[process]
 
     def add(self, rank: Target, amount: int) -> bool:
-        """Return False if the row has no room. Then the amount must not be subtracted later."""
+        """Add to a rank's load.
+
+        Return False if this process's row is full; the amount must then not be subtracted.
+        """
         return self._own.add(_identify_rank(rank), amount)
 
     def read(self, ranks: Iterable[Target]) -> dict[Target, int]:
@@ -43,7 +46,7 @@ class SharedLoads:
 class _LoadRow:
     def __init__(self) -> None:
         self.rank_ids = allocate_words(ROW_ENTRIES)
-        """The entries that have ever been used come first. The others have the ID 0."""
+        """The ID of each entry's rank. Entries that were never used come last, and have the ID 0."""
         self.loads = allocate_words(ROW_ENTRIES)
         self._positions: dict[int, int] = {}
         self._free: list[int] = []
@@ -62,7 +65,7 @@ class _LoadRow:
 
 
 def allocate_words(count: int) -> memoryview:
-    """An aligned word is written at once, so a reader never gets half of a number."""
+    """Allocate 64-bit integers in shared memory. Each is written at once, so a reader never gets half of one."""
     return memoryview(mmap.mmap(-1, count * _WORD_BYTES)).cast("q")
 
 

@@ -1,4 +1,4 @@
-"""What the queues in the processes of a relay know of each other.
+"""The state that the fair queues of a relay's processes share: their next turns, and each client's running load.
 
 As in `shared_loads.py`, each process writes only its own row, and there is no lock. A reader may get a mix of old and
 new turns, but the writer wakes it afterwards.
@@ -17,10 +17,10 @@ from yrnode.relay.rank_choice import Target
 from yrnode.relay.shared_loads import allocate_words
 
 SLOTS = 1 << 16
-"""Clients and ranks are found by their hash, so memory is bounded. Two that share a slot count as one."""
+"""The size of the hash tables for clients and ranks, which bounds memory. Two that share a slot count as one."""
 MAX_GROUPS = 1024
 TURN_LIFE_NS = 1_000_000_000
-"""A frozen process holds up the others for at most this time."""
+"""How long a published turn is valid, and so how long a frozen process can delay the others."""
 _TURN_WORDS = 3
 _MAX_WAKE_BYTES = 4096
 
@@ -34,7 +34,7 @@ class ClientTurn(NamedTuple):
 
 
 class SharedTurns:
-    """This is created before the processes fork, which also gives them the same seed for `hash`."""
+    """The turns in shared memory. Create it before the processes fork, so that they share the seed of `hash`."""
 
     def __init__(self, processes: int) -> None:
         self._rows = [_TurnRow() for _ in range(processes)]
@@ -47,7 +47,7 @@ class SharedTurns:
 
     @property
     def wake_socket(self) -> socket.socket:
-        """It is readable from `wake_others` in another process until `clear_wake`."""
+        """The socket that becomes readable when another process calls `wake_others`, until `clear_wake`."""
         return self._own.receiver
 
     @property

@@ -1,4 +1,4 @@
-"""Measure the silence of a stream, and ask its rank whether it has produced events that have not arrived.
+"""Measure the silence of a stream, and query its rank for events that it has produced but that have not arrived.
 
 Silence alone proves nothing: the request may be queued, its prompt may be long, or a parser may hold tokens back.
 """
@@ -17,14 +17,14 @@ from yrnode.relay.client import RelayClient
 
 CHECK_PERIOD_S = 5.0
 QUESTIONS = 10
-"""A rank gets so many questions about a stream within its stall limit."""
+"""How often the relay queries a rank about a silent stream within the rank's stall limit."""
 _TIMEOUT = aiohttp.ClientTimeout(total=CHECK_PERIOD_S)
 
 
 class SilenceWatch:
     """Measures for how long one attempt has had no event. Its times are seconds since that silence began.
 
-    Without a `stream_id`, the rank is not asked.
+    Without a `stream_id`, the rank is not queried.
     """
 
     def __init__(self, client: RelayClient, rank_url: str, stream_id: str, period_s: float) -> None:
@@ -44,7 +44,7 @@ class SilenceWatch:
         return self.lasted_s >= self._lost_at_s
 
     def check(self) -> None:
-        """Call this after each period. It asks the rank in the background, if that is due."""
+        """Add one period to the silence, or end it if events have arrived. Query the rank if that is due."""
         client = self._client
         transport = client.request.transport
         waits_for_client = transport is not None and transport.get_write_buffer_size() > 0
@@ -91,7 +91,10 @@ class SilenceWatch:
             self._ask_at_s = self.lasted_s + limit_s / QUESTIONS
 
     async def _fetch_progress(self) -> StreamProgress | None:
-        """Return None for a rank of 0.5.0. The question has its own connection, because pooled ones may be dead."""
+        """Fetch the stream's progress from its rank, or return None for a rank of 0.5.0.
+
+        This opens its own connection, because pooled ones may be dead.
+        """
         async with aiohttp.ClientSession(timeout=_TIMEOUT) as http, http.get(self._url, ssl=False) as response:
             if response.status != HTTPStatus.OK or response.content_type != CONTENT_TYPE:
                 return None

@@ -20,7 +20,7 @@ _CARRIED_PATHS = ("/v1/chat/completions", "/v1/completions")
 
 
 def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]) -> None:
-    """Raise RelayError if a prompt could skip a stage. `groups`: those that may answer the request."""
+    """Raise RelayError if the router could let a prompt skip a stage. `groups` may serve the request."""
     if not _needs_both_stages(table, demand):
         return
     if table.has_prefill and demand.prompts > 1:
@@ -37,9 +37,9 @@ def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]
 
 
 def require_carried_path(table: RouteTable, demand: Demand) -> None:
-    """Raise RelayError for other inference than completions.
+    """Raise RelayError for an inference request that needs both stages, unless it is a completion or a chat.
 
-    Operators add routes to the sample proxies, so for those this applies only after they have answered with 404.
+    Operators add routes to vLLM's sample proxies, so for those this is called only after a response with 404.
     """
     if _needs_both_stages(table, demand) and demand.path not in _CARRIED_PATHS:
         reason = "the router cannot carry a request of this API through both prefill and decode"

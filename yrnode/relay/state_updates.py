@@ -14,7 +14,7 @@ STATE_LIFE_S = 10.0
 REMOVALS_KEPT_S = 300.0
 POLL_PERIOD_S = 0.25
 SILENT_CAUSES = ("hung", "lost")
-"""The connections of such a group stay open."""
+"""The causes of a group's removal after which its connections stay open without any data."""
 
 
 def list_model_groups(state: RelayClusterState, model: str) -> list[str]:
@@ -29,7 +29,7 @@ def list_serving_groups(state: RelayClusterState, model: str) -> list[str]:
 class StateUpdates:
     def __init__(self) -> None:
         self.on_silence: set[Callable[[RemovedBackend], None]] = set()
-        """These are called when a group is removed that may never close its connections."""
+        """The callbacks for the removal of a group that may never close its connections."""
         self._state: RelayClusterState | None = None
         self._received_at = -math.inf
         self._needed_at = time.monotonic()
@@ -38,11 +38,11 @@ class StateUpdates:
 
     @property
     def state(self) -> RelayClusterState | None:
-        """The last state, or None while the daemon is away."""
+        """The last cluster state, or None if the daemon has sent none for `STATE_LIFE_S`."""
         return self._state if time.monotonic() - self._received_at < STATE_LIFE_S else None
 
     def get_health(self, model: str) -> ClusterHealth:
-        """Return the health for the requests of this model. The outage of another model does not concern them."""
+        """Return the cluster's health for the requests of one model, which the outage of another does not affect."""
         state = self.state
         if state is None:
             return ClusterHealth.UNKNOWN
@@ -67,7 +67,10 @@ class StateUpdates:
         return all(group in lacking for group in list_model_groups(state, model) or state.get("models", {}))
 
     def may_keep_model(self, group: str) -> bool:
-        """Return whether the group serves, or is away because of a fault. A planned stop may bring other weights."""
+        """Return whether the group probably still has the same weights: it serves, or is down because of a fault.
+
+        A planned stop may bring other weights.
+        """
         state = self.state
         if state is None or group in state["groups"]:
             return True
@@ -76,11 +79,11 @@ class StateUpdates:
 
     @property
     def router_timeout_s(self) -> float:
-        """The router's limit for one request, or 0. It stays valid while the daemon is away."""
+        """The router's timeout for one request, or 0. It stays valid while the daemon is down."""
         return self._state.get("router_timeout_s", 0.0) if self._state else 0.0
 
     def measure_bypassed_s(self) -> float:
-        """Return for how long another router has served, and this one has not."""
+        """Return for how long the router of another node has served while this node's router has not."""
         return self._received_at - self._needed_at
 
     def update(self, state: RelayClusterState) -> None:
@@ -113,7 +116,7 @@ class StateUpdates:
                     notify(removal)
 
     def list_removals(self, since: float, group: str) -> list[RemovedBackend]:
-        """List the removals that may have hit a request. `group` is empty if it is not known."""
+        """List the removals after `since` that may have hit a request to `group`, which is empty if not known."""
         later = (removal for removed_at, removal in self._removals.values() if removed_at > since)
         return [removal for removal in later if not group or removal["group"] in ("", group)]
 
@@ -126,7 +129,7 @@ class StateUpdates:
             self._waiters.discard(waiter)
 
     async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
-        """Test the condition with each new state, and periodically, because it may also depend on other things."""
+        """Wait until the condition holds or the timeout ends. It is tested at each new state, and periodically."""
         deadline = time.monotonic() + timeout_s
         while not condition() and (left_s := deadline - time.monotonic()) > 0:
             await self.wait_for_change(min(left_s, POLL_PERIOD_S))

@@ -1,4 +1,4 @@
-"""Open the request of a client at the router, at a rank, or at a pair of prefill and decode ranks."""
+"""Send a client's request upstream: to the router, to a rank, or to a pair of prefill and decode ranks."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.prompt_work import RankInflows
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
-"""After these errors the target has not received the request. The relay's session has a timeout only to connect."""
+"""The errors after which the target has not received the request. The session's only timeout is to connect."""
 TRANSFER_ERRORS = (aiohttp.ClientError, ConnectionError)
 _OWN_HEADERS = (*handoffs.REQUEST_HEADERS, NAME_HEADER, sent_streams.ID_HEADER)
 
 
 class Upstream:
-    """The connections of one attempt."""
+    """The upstream side of one attempt: its connections, and its entry in the request's record."""
 
     def __init__(self, context: RelayContext, client: RelayClient, chosen: Target) -> None:
         self.chosen = chosen
         self.record = AttemptRecord(rank=chosen.name, prefill=chosen.prefill.name if chosen.prefill else "")
         self.stream_id = secrets.token_hex(16) if client.is_stream and client.may_repeat and chosen.group else ""
-        """With it, the rank can be asked how far the stream has come."""
+        """The ID with which the rank can be queried for the stream's progress, or an empty string."""
         self._context = context
         self._client = client
         self._call: HandoffCall | None = None
@@ -45,7 +45,10 @@ class Upstream:
 
     @property
     def target(self) -> Target:
-        """The one that has the request now. So a failure is diagnosed in the same way at each stage."""
+        """The target that has the request now, which is the prefill rank during that stage.
+
+        A failure is attributed to it.
+        """
         if self.chosen.prefill and self._call and self._call.stage is handoffs.HandoffStage.PREFILL:
             return self.chosen.prefill
         return self.chosen
@@ -88,7 +91,7 @@ class Upstream:
         return self._context.balancer.prompt_work.add_body(rank.url, time.monotonic(), size, cached_size)
 
     def record_group(self, group: str) -> None:
-        """Record the group that has the request, and what it ran when the attempt began."""
+        """Record the group that has the request, with its revision and generation at the attempt's beginning."""
         self.record.group = group
         if version := self._versions.get(group):
             self.record.revision = version["revision"]
@@ -128,7 +131,7 @@ class Upstream:
         return self._call.open(client.build_body(), lambda: self._record_handoff(prefill.url))
 
     def leave_unused_decode(self, removed_group: str) -> bool:
-        """End the attempt if its decode rank is removed before it has the request. Return whether that is so."""
+        """End the attempt if its decode rank is removed before it has the request. Return whether it is ended."""
         return removed_group == self.chosen.group and self._call is not None and self._call.give_up_decode()
 
     def _record_handoff(self, prefill_url: str) -> None:

@@ -11,7 +11,7 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.saturation import OVERLOAD_AFTER_S, OVERLOAD_LASTS_S
 
 SUBSTITUTE_WAIT_S = 60.0
-"""A client waits no longer for this node's router while another one serves."""
+"""The longest time that a request waits for this node's router while that of another node serves."""
 
 
 class RequestWait:
@@ -31,7 +31,7 @@ class RequestWait:
         return self._context.settings.max_wait - self._waited_s
 
     def check_admission(self) -> None:
-        """Raise RelayError if the client should rather try again, perhaps at another relay."""
+        """Admit the request to wait, or raise RelayError if its client should retry, perhaps at another relay."""
         context = self._context
         others = len(self._model_waits) - (self in self._model_waits)
         if not self._is_admitted and others >= context.settings.divide(context.settings.max_waiting):

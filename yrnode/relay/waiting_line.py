@@ -1,4 +1,4 @@
-"""The requests that one process keeps for the same groups, by client."""
+"""The fair queue's line for one set of groups in one process: the queued requests, ordered by client."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ class QueuedRequest:
     """A request on its way through the queue."""
 
     groups: tuple[str, ...]
-    """Those that may answer it."""
+    """The groups that may serve the request."""
     client: str
     load: int
     is_running: bool = False
     released: asyncio.Future[None] | None = None
-    """None unless it is kept."""
+    """The future that completes when the request may begin. None if it never had to wait."""
     reservation: ExitStack = field(default_factory=ExitStack)
-    """It holds a place from the request's release until its task runs."""
+    """Holds a place at a rank from the request's release until its task runs."""
 
     @property
     def account(self) -> int:
-        """What its load is counted under. A client's use of one model does not set it back at another."""
+        """The key under which the request's load is counted.
+
+        It has the groups as well as the client, so that a client's use of one model does not delay it at another.
+        """
         return hash((self.client, self.groups))
 
 
@@ -39,11 +42,14 @@ class _WaitingClient:
 
 
 class WaitingLine:
-    """Each client's requests keep their order. Clients with equally many running ones take turns."""
+    """Orders queued requests: the client with the fewest running ones is next, and equal clients take turns.
+
+    Each client's own requests keep their order.
+    """
 
     def __init__(self) -> None:
         self._clients: OrderedDict[int, _WaitingClient] = OrderedDict()
-        """By account, in the order of `since_ns`."""
+        """The clients with queued requests, by account and in the order of `since_ns`."""
 
     @property
     def is_empty(self) -> bool:
@@ -75,6 +81,6 @@ class WaitingLine:
         return turns[account], next(iter(self._clients[account].requests))
 
     def list_requests(self) -> list[QueuedRequest]:
-        """List all, beginning with the clients that have the fewest."""
+        """List all queued requests, beginning with those of the clients that have the fewest."""
         clients = sorted(self._clients.values(), key=lambda client: len(client.requests))
         return [request for client in clients for request in client.requests]

@@ -14,9 +14,9 @@ from pathlib import Path
 from yrnode.relay.protocol.line_writer import write_all
 
 DIRECTORY = "requests"
-"""Its name below `log_dir`. It belongs to the relay's user."""
+"""The name of the access log's directory below `log_dir`. It belongs to the relay's user."""
 MARK_FILE = ".yrnode"
-"""It shows that yrnode has created the directory. Any other one keeps its owner, and is not purged."""
+"""The file that marks the directory as created by yrnode. Any other directory keeps its owner, and is not purged."""
 FILE = "access.jsonl"
 _NAMES = (FILE, f"{FILE}.1", f"{FILE}.2", f"{FILE}.3")
 _MODE = 0o640
@@ -24,14 +24,15 @@ _MAX_OPENINGS = 8
 
 
 def list_log_files(directory: Path) -> list[Path]:
-    """List the possible files, newest first."""
+    """List the paths of the access log and its rotated files, newest first. They need not exist."""
     return [directory / name for name in _NAMES]
 
 
 def append_lines(directory: Path, max_bytes: int, data: bytes) -> None:
-    """Append all lines or none. `max_bytes` is for all files together. This blocks, and may raise OSError.
+    """Append all lines to the access log or none, and rotate it if it is full. This blocks, and may raise OSError.
 
-    The file is opened for each call, so an operator may move or remove it at any time.
+    `max_bytes` is for all files together. The file is opened for each call, so an operator may move or remove it at
+    any time.
     """
     files = list_log_files(directory)
     for _ in range(_MAX_OPENINGS):

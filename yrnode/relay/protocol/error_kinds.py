@@ -1,4 +1,4 @@
-"""Name the kind of a rank's error. Its message may quote the request, so a record has only words of this module."""
+"""Classify a rank's error by its message. A record has only the kind, because the message may quote the request."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ MAX_READ_BYTES = 2048
 UNKNOWN_PATH = "unknown_path"
 MEDIA_DOWNLOAD = "media_download"
 ABORTED = "aborted"
-"""It is no rejection: a working engine has ended the request, as after a failed cache load or transfer."""
+"""The kind for a request that a working engine has aborted, as after a failed cache load or KV transfer."""
 
 
 @dataclass(frozen=True)
 class ErrorKind:
     pattern: str
-    """It is found in vLLM's message."""
+    """A regular expression that is searched for in vLLM's error message."""
     description: str
     flags: tuple[str, ...] = ()
     """The flags of `vllm serve` that decide whether a request gets this error."""
@@ -50,7 +50,7 @@ ERROR_KINDS = {
     ),
     UNKNOWN_PATH: ErrorKind(r'"(detail|message)": ?"Not Found"|^404: Not Found', "the path does not exist"),
 }
-"""By the name that records have. The first one that matches counts."""
+"""The kinds of rejection, by their names in records. The first one that matches counts."""
 
 
 def classify_rejection(body: bytes) -> str:

@@ -1,7 +1,4 @@
-"""Make both calls of a request to prefill and decode. `rank/handoffs.py` has the protocol.
-
-The caller may cancel or die at any time, because the ranks settle the blocks between themselves.
-"""
+"""Send one request through a prefill and a decode rank. `injected/middleware/handoffs.py` has the protocol."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ from yrnode.injected.middleware.handoffs import HandoffStage
 
 
 class StageUnavailable(aiohttp.ClientError):
-    """The rank of this stage has not taken the request. The message has the reason."""
+    """The prefill or decode rank has not accepted the request. The message has the reason."""
 
 
 class HandoffRejected(StageUnavailable):
@@ -35,12 +32,15 @@ class StageRank:
 
 
 class HandoffCall:
-    """One attempt. `path` is encoded, and includes the query. Use `open`, or its steps and then `close`."""
+    """The calls of one attempt to its prefill and decode ranks. `path` is URL-encoded, and includes the query.
+
+    Use `open`, or call `claim_blocks`, `run_prefill`, `run_decode` and `close`.
+    """
 
     def __init__(self, http: aiohttp.ClientSession, prefill: StageRank, decode: StageRank, path: str) -> None:
         self.id = secrets.token_hex(16)
         self.stage = HandoffStage.DECODE
-        """The stage that the call waits for, and after its end the one that has answered or failed."""
+        """The stage that the call waits for, and after its end the one that has responded or failed."""
         self._http = http
         self._prefill = prefill
         self._decode = decode
@@ -73,7 +73,7 @@ class HandoffCall:
         await self._wait_beside_decode(self._claim)
 
     async def run_prefill(self, body: bytes) -> aiohttp.ClientResponse | None:
-        """Return the response of prefill if it has no handoffs."""
+        """Send the body to prefill and store its handoffs. Return None, or its response if that has no handoffs."""
         self.stage = HandoffStage.PREFILL
         prefill = self._calls[HandoffStage.PREFILL] = asyncio.create_task(self._read_prefill(body))
         await self._wait_beside_decode(prefill)
@@ -119,19 +119,22 @@ class HandoffCall:
         return response
 
     def give_up_decode(self) -> bool:
-        """Make the call fail with StageUnavailable, unless decode has the request. Return whether it does fail."""
+        """Make the call fail with StageUnavailable, unless decode has the body. Return whether it will fail."""
         self._removal.cancel()
         return not self._decode_body.done()
 
     async def _produce_decode_body(self) -> AsyncIterator[bytes]:
-        """aiohttp begins to read this after 100 Continue."""
+        """Yield the handoffs and the client's body for decode, once prefill is done.
+
+        aiohttp begins to read this after 100 Continue, so its start proves that decode has recorded its claim.
+        """
         self._claim.set_result(None)
         body = await asyncio.shield(self._decode_body)
         yield self._handoffs
         yield body
 
     async def _wait_beside_decode(self, step: asyncio.Future[Any]) -> None:
-        """Wait for the step, unless decode fails first. Then no rank would fetch the blocks."""
+        """Wait for the step. Raise StageUnavailable if decode fails first, since no rank would fetch the blocks."""
         decode = self._calls[HandoffStage.DECODE]
         events: list[asyncio.Future[Any]] = [decode, self._removal, step]
         await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)

@@ -14,7 +14,7 @@ BOUNDS_S = (
     *(0.001, 0.005, 0.01, 0.02, 0.04, 0.06, 0.08, 0.1, 0.25, 0.5, 0.75),
     *(1.0, 2.5, 5.0, 7.5, 10.0, 20.0, 40.0, 80.0, 160.0, 640.0, 2560.0),
 )
-"""These are vLLM's buckets for TTFT, so that the medians of clients and of ranks are comparable."""
+"""The upper bounds of the buckets. They are vLLM's for TTFT, so that clients' and ranks' medians compare."""
 BUCKETS = (*map(str, BOUNDS_S), "+Inf")
 OTHER = "other"
 """The label of an unknown path or model."""
@@ -26,7 +26,7 @@ class LatencyHistogram(TypedDict):
     api: str
     model: str
     buckets: dict[str, int]
-    """The requests in each bucket alone, by its upper bound."""
+    """The number of requests in each bucket, by its upper bound. The counts are not cumulative."""
     sum_s: float
 
 
@@ -35,7 +35,7 @@ class LatencyReport(TypedDict):
     wait_s: float
     """The time that the completed requests have waited in the relay."""
     token_gaps: int
-    """The number of the times between two tokens of completed streams."""
+    """The number of intervals between two tokens in completed streams."""
     token_gaps_s: float
 
 
@@ -49,7 +49,11 @@ class LatencyTotals:
         self._token_gaps_s = 0.0
 
     def add(self, record: RequestRecord, served_models: Iterable[Sequence[str]]) -> None:
-        """`served_models`: the names of each group. Only these become labels, so that a client cannot create any."""
+        """Add the latencies of an ended request.
+
+        `served_models` has the model names of each group. Only these become labels, so that a client cannot create
+        any.
+        """
         if not (record.is_inference and may_reach_engine(record.method, record.api)):
             return
         api = record.api if record.api in INFERENCE_PATHS else OTHER
@@ -93,7 +97,7 @@ class _Histogram:
 
 
 def _count_tokens(record: RequestRecord) -> int:
-    """Without a usage, each event counts as a token, except for the closing one and the role of a chat."""
+    """Return a stream's output tokens. Without a usage, count its events but the closing one and a chat's role."""
     if record.completion_tokens is not None:
         return record.completion_tokens
     return record.events - (2 if record.api.endswith("/chat/completions") else 1)

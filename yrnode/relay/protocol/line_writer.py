@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class LineWriter(Generic[T]):
-    """A queue of lines, and its thread. It must be created after the processes fork.
+    """A bounded queue of log lines, and the thread that writes them. Create it after the processes fork.
 
     `write`: gets a batch. It may block, or raise OSError. `batch_s`: for how long lines are collected first.
     """

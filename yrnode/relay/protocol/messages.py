@@ -13,18 +13,18 @@ from yrnode.relay.protocol.latencies import LatencyReport
 from yrnode.relay.protocol.sample import RecordSample
 
 NO_ROUTER = "router_unavailable"
-"""The code of the error for a request that does not wait."""
+"""The error code for a request that finds neither a router nor a rank, and is not one that waits for them."""
 ANY_MODEL = "*"
-"""Stands among the models of a group that may serve names which the cluster file does not have."""
+"""A wildcard in a group's list of models: the group may serve names that the cluster file does not have."""
 NODE_HEADER = "x-yrnode-secret"
 """The header in which a daemon sends its credential to the relay of another node."""
 NO_KEY = ""
-"""In a list of API keys, it stands for every client."""
+"""An entry in a group's list of API keys which means that it accepts every client."""
 DEFAULT_CAPACITY = 128
-"""The lowest of vLLM's defaults for `max-num-seqs`."""
+"""The capacity of a rank for which the daemon reports none: the lowest of vLLM's defaults for `max-num-seqs`."""
 MAX_MESSAGE_BYTES = 1 << 20
 MAX_REPORT_BYTES = 16 << 20
-"""A daemon of 0.5.0 reads only 64 kB."""
+"""The size limit for a relay's report. A daemon of 0.5.0 reads only 64 kB."""
 RelayLimit = Literal["processes", "max_bytes", "max_waiting"]
 """The keys of `router.relay` that limit how much load a relay takes."""
 RemovalCause = Literal[
@@ -38,7 +38,7 @@ RemovalCause = Literal[
 
 @dataclass(frozen=True)
 class RelaySettings:
-    """The argument of the command. The limits are those of `router.relay`, for all processes together."""
+    """The relay's settings, from its command line. The limits are those of `router.relay`, for all processes."""
 
     host: str
     port: int
@@ -54,59 +54,59 @@ class RelaySettings:
     hold_headers: float
     refuse_for: float
     awaits_rules: bool = False
-    """No request passes before the daemon has sent the `AccessRules`."""
+    """Whether requests must wait until the daemon has sent the `AccessRules`."""
     has_tls: bool = False
-    """No connection is accepted before the daemon has sent the certificate."""
+    """Whether the relay serves TLS. It then accepts no connection before the daemon has sent the certificate."""
 
     def list_sockets(self) -> list[str]:
         return [f"{self.run_dir}/{number}.sock" for number in range(self.processes)]
 
     @property
     def progress_socket(self) -> str:
-        """The socket of the first process. Its path is as short as the others, because the length is limited."""
+        """The path of the socket that serves the progress counters. It is short, as socket paths have a limit."""
         return f"{self.run_dir}/p.sock"
 
     def divide(self, limit: int) -> int:
-        """Return the share of one process."""
+        """Return one process's share of a limit, which is at least 1."""
         return max(1, limit // self.processes)
 
 
 class GroupKeys(TypedDict):
-    """The API keys of a group that answers requests."""
+    """The API keys of one group."""
 
     models: list[str]
-    """The names that it serves. Groups with the same names are replicas."""
+    """The model names that the group serves. Groups with the same names are replicas."""
     keys: list[str]
-    """The keys that its ranks accept."""
+    """The keys that the group's ranks accept now."""
     next_keys: list[str]
-    """The keys that they will accept after a rollout."""
+    """The keys that the group's ranks will accept after a rollout."""
     generation: str
-    """A text that changes when its ranks restart. It is empty if `keys` are only a guess."""
+    """A text that changes when the group's ranks restart. It is empty if `keys` are only a guess."""
 
 
 class AccessRules(TypedDict):
-    """Which requests may pass the relay."""
+    """The rules by which the relay authenticates and authorizes requests."""
 
     is_guarded: bool
     groups: dict[str, GroupKeys]
     prefill_groups: dict[str, GroupKeys]
     """The keys that the relay sends to prefill. They admit no client. A daemon of 0.4.0 does not send this."""
     has_outdated_router: bool
-    """The router sends a key of its own, which a group no longer accepts."""
+    """Whether the router sends a key of its own that a group no longer accepts."""
     health_path: str
     further_paths: list[str]
     node_secrets: list[str]
-    """The credentials of the daemons. Empty while this one has not read etcd."""
+    """The credentials of all daemons. Empty while the sending daemon has not read etcd."""
     node_addresses: list[str]
     """The addresses from which an API key counts as a node's credential. Empty once all nodes have a credential."""
     test_sources: list[str]
     """The addresses of the nodes, from which `yrnode verify` sends tests. A daemon of 0.5.0 does not send this."""
     gateways: list[str]
-    """The networks whose `X-Forwarded-For` counts. A daemon of 0.5.0 does not send this."""
+    """The networks whose `X-Forwarded-For` the relay trusts. A daemon of 0.5.0 does not send this."""
 
 
 class CorsRules(TypedDict):
-    """The flags with which a rank admits the pages of other origins. In a list, `*` stands for every value."""
+    """The CORS flags of a rank. In a list, `*` allows every value."""
 
     origins: list[str]
     methods: list[str]
@@ -115,14 +115,14 @@ class CorsRules(TypedDict):
 
 
 class RemovalDetails(TypedDict, total=False):
-    """A daemon of 0.5.0 does not send these."""
+    """The keys of a `RemovedBackend` that a daemon of 0.5.0 does not send."""
 
     restarts_for_hang: bool
-    """Its cause is not `hung`, because the restart closes the group's connections."""
+    """Whether the group restarts because it hung. `cause` is then not `hung`, as a restart closes connections."""
 
 
 class RemovedBackend(RemovalDetails):
-    """A group has ceased to serve. Without a group, the router has."""
+    """A group that has stopped serving, or the router if `group` is empty."""
 
     group: str
     cause: RemovalCause
@@ -130,16 +130,16 @@ class RemovedBackend(RemovalDetails):
 
 
 class BackendProperties(TypedDict, total=False):
-    """A daemon of 0.4.0 does not send these."""
+    """The keys of a `RelayBackend` that a daemon of 0.4.0 does not send."""
 
     capacity: int
     """The sum of `max-num-seqs` over the engines behind the URL."""
     has_external_cache: bool
-    """It can load a prompt that another rank has computed."""
+    """Whether the rank can load a prompt that another rank has computed."""
     rank: str
-    """The name of the component. A daemon of 0.5.0 does not send this."""
+    """The name of the rank's component. A daemon of 0.5.0 does not send this."""
     max_load: int
-    """The relay keeps requests while all their ranks have this load. Absent where the fair queue does not apply."""
+    """The load at which the fair queue counts the rank as full. Absent where the queue does not apply."""
 
 
 class RelayBackend(BackendProperties):
@@ -148,7 +148,7 @@ class RelayBackend(BackendProperties):
 
 
 class GroupVersion(TypedDict):
-    """What the ranks of a group run."""
+    """The revision and the generation that the ranks of a group run."""
 
     revision: str
     generation: int
@@ -157,64 +157,72 @@ class GroupVersion(TypedDict):
 class AccessLogSettings(TypedDict):
     directory: str
     max_bytes: int
-    """For all its files together. 0 turns the log off."""
+    """The size limit for all files of the access log together. 0 turns the log off."""
 
 
 class RelayRoutes(TypedDict, total=False):
     """The part of the state by which the relay admits and routes requests. A daemon of 0.3.0 does not send it."""
 
     backends: list[RelayBackend]
-    """The ranks of replicas that may get new requests. Absent while a new daemon cannot know them."""
+    """The ranks of replicas that may get new requests. Absent while a new daemon has not determined them."""
     stage_backends: list[RelayBackend]
-    """The same for prefill and decode with `kind: relay`. A relay of 0.4.0 must not take them for replicas."""
+    """The prefill and decode ranks that may get new requests, with `kind: relay`.
+
+    They have their own key, so that a relay of 0.4.0 does not take them for replicas.
+    """
     prefill_groups: dict[str, list[str]]
     """With `kind: relay`, the groups that may compute the prompts of each decode group."""
     models: dict[str, list[str]]
-    """The names that requests may have, for each group that gives answers, also while it does not serve."""
+    """The model names of each group that produces responses, also while it does not serve."""
     router_kind: str
     router_timeout_s: float
-    """The router ends each request after this time. It is 0 if no such limit is known."""
+    """The router's timeout for one request, or 0 if none is known."""
     has_stages: bool
-    """The requests of a model pass prefill or an encoder. Only with `kind: relay` may other models lack that."""
+    """Whether a model's requests pass prefill or an encoder. Only with `kind: relay` may other models lack that."""
     has_custom_router: bool
-    """The router is the operator's program, or validates API keys itself."""
+    """Whether the router is the operator's own program, or validates API keys itself."""
     cors_rules: list[CorsRules]
-    """Those of all ranks that give answers. Empty if any are unknown. A daemon of 0.5.0 does not send this."""
+    """The CORS rules of all ranks that produce responses.
+
+    Empty if any are unknown. A daemon of 0.5.0 does not send this.
+    """
     certificate: str
     """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
     has_drain: bool
-    """Ranks that leave now may still finish their requests. A daemon of 0.5.0 does not send this."""
+    """Whether ranks that leave now may still finish their requests. A daemon of 0.5.0 does not send this."""
     access_log: AccessLogSettings
-    """A daemon of 0.5.0 does not send this."""
+    """The directory and the size of the access log. A daemon of 0.5.0 does not send this."""
     access: AccessRules | None
-    """None while the daemon cannot know the API keys."""
+    """The access rules, or None while the daemon has not determined the API keys."""
     versions: dict[str, GroupVersion]
-    """By group. A daemon of 0.5.0 does not send this, and would not accept a report with `samples`."""
+    """The version of each group. A daemon of 0.5.0 does not send this, and would reject a report with `samples`."""
     avoided: list[str]
     """The groups and ranks to which the relay prefers others. A daemon of 0.5.0 sends neither this nor the next."""
     watched: list[str]
-    """The groups under trial or suspicion, whose rejections are always compared."""
+    """The groups on trial in a rollout or under suspicion. Their rejections are always tried on another replica."""
 
 
 class RelayClusterState(RelayRoutes):
+    """The state of the cluster that the daemon sends to each process of the relay."""
+
     departures: dict[str, RemovedBackend]
-    """The removed backends. One is new if the previous state did not have its key."""
+    """The removed backends. A removal is new if the previous state did not have its key."""
     groups: list[str]
-    """The groups in the router. Empty unless it can answer."""
+    """The groups in the router. Empty while the router cannot serve."""
     is_complete: bool
-    """Every request should get an answer."""
+    """Whether the cluster is healthy enough that every request should get a response."""
     has_fault: bool
-    """The router or a group in it has a fault. A daemon of 0.3.0 does not send this."""
+    """Whether the router or a group in it has a fault. A daemon of 0.3.0 does not send this."""
     faulty_groups: list[str]
-    """Those of `groups` whose model has that fault. A daemon of 0.5.0 does not send this."""
+    """The members of `groups` whose model is affected by a fault. A daemon of 0.5.0 does not send this."""
     has_prefill: bool
-    """The router has prefill and decode groups. A daemon of 0.4.0 sends neither this nor the next key."""
+    """Whether the router has prefill and decode groups. A daemon of 0.4.0 sends neither this nor the next key."""
     lacking_stage: list[str]
     """The groups of each model whose prefill or decode is known to be down."""
     has_substitute: bool
-    """The router of another node serves."""
+    """Whether the router of another node serves."""
     refused: list[str]
-    """The fingerprints of the deadly requests of all relays."""
+    """The fingerprints of the poison requests that any relay has blocked."""
 
 
 class BlockedRequest(TypedDict):
@@ -230,39 +238,47 @@ class DroppedLines(TypedDict):
     flood: int
     disk: int
     error: str
-    """Why the disk has last not taken a line."""
+    """The last error that kept lines from being written to the disk."""
 
 
 class RunningReport(TypedDict):
-    """The requests that have not ended. Each report replaces the previous one, so no request counts twice."""
+    """The running requests of one process. It replaces the last report, so an ended request is not counted twice."""
 
     groups: list[str]
-    """Those that have a request. The name is empty while a request waits, or if a router has chosen its rank."""
+    """The groups that have a running request. An empty name is for one that waits, or whose rank a router chose."""
     compared: list[RecordSample]
-    """The records so far of the requests that a working rank has failed, and that have a further attempt."""
+    """The records so far of the requests that a working rank has failed, and whose next attempt is running."""
 
 
 class RelayReport(TypedDict):
+    """The counters and findings with which a process of the relay responds to each cluster state."""
+
     counts: dict[str, int]
-    """See `RelayCounts`."""
+    """The request counters, which `RelayCounts` describes."""
     errors: int
-    """The errors that clients have got since its start. A relay of 0.4.0 does not send this."""
+    """The number of errors that clients have got since the process started. A relay of 0.4.0 does not send this."""
     dropped_lines: DroppedLines
-    """A relay of 0.5.0 does not send this."""
+    """The requests that are missing from the access log. A relay of 0.5.0 does not send this."""
     convictions: list[BlockedRequest]
     is_overloaded: bool
-    """Requests wait because the ranks are full. A relay of 0.3.0 does not send this."""
+    """Whether requests wait because the ranks are full. A relay of 0.3.0 does not send this."""
     has_certificate: bool
     reached_limits: list[RelayLimit]
-    """A relay of 0.4.0 sends neither this nor the next three keys, which `RelayUsage` describes."""
+    """The relay's own limits that it has reached lately.
+
+    A relay of 0.4.0 sends neither this nor the next three keys, which `RelayUsage` describes.
+    """
     buffered_bytes: int
     cpu_s: float
     refusals: dict[str, int]
     busiest_clients: dict[str, int]
-    """Their open requests, while the fair queue keeps any. A relay of 0.5.0 does not send this."""
+    """The number of open requests of the busiest clients, while the fair queue has any.
+
+    A relay of 0.5.0 does not send this.
+    """
     samples: list[RecordSample]
     """The requests that have ended since the last report. A relay of 0.5.0 does not send this."""
     running: RunningReport
-    """A relay of 0.5.0 does not send this."""
+    """The requests that have not ended. A relay of 0.5.0 does not send this."""
     latencies: LatencyReport | None
-    """Those since its start. It is None for a daemon of 0.5.0, and a relay of 0.5.0 does not send it."""
+    """The latencies since the process started. None for a daemon of 0.5.0; a relay of 0.5.0 does not send this."""

@@ -1,4 +1,4 @@
-"""How one attempt has failed, as far as the relay can see without the daemon."""
+"""Classify how one attempt has failed, from the rank's or the router's response alone."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _GENERATION_ERROR = re.compile(rb'"message": ?"Internal server error"')
 
 
 class AttemptOutcome(Enum):
-    """The end of an attempt that has given no complete answer. The values appear in errors and in the log."""
+    """How an attempt has ended without a complete response. The values appear in errors and in the log."""
 
     UNAVAILABLE = "no rank was available"
     BUSY = "the rank was busy"
@@ -40,7 +40,7 @@ class AttemptOutcome(Enum):
 
 
 COMPARED_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND, HTTPStatus.UNPROCESSABLE_ENTITY)
-"""Another replica may accept a request that has got one of these."""
+"""The statuses after which a request is tried once on another replica, which may accept it."""
 ERRORS = frozenset({AttemptOutcome.RANK_ERROR, AttemptOutcome.ROUTER_ERROR})
 TIMEOUTS = frozenset({AttemptOutcome.ROUTER_TIMEOUT, AttemptOutcome.GATEWAY_TIMEOUT, AttemptOutcome.IDLE_TIMEOUT})
 INTERRUPTIONS = {
@@ -49,16 +49,16 @@ INTERRUPTIONS = {
     Interruption.NO_HANDOFF.value: AttemptOutcome.HANDOFF_MISMATCH,
     Interruption.STUCK.value: AttemptOutcome.STUCK,
 }
-"""The rank itself names the cause of these, so they need no diagnosis."""
+"""The outcome for each reason with which a rank ends an attempt itself. These need no diagnosis."""
 
 
 def classify_interruption(reason: str) -> AttemptOutcome:
-    """A rank of a later release may have further reasons."""
+    """Return the outcome for a rank's `Interruption`. An unknown one, from a later release, counts as a reset."""
     return INTERRUPTIONS.get(reason, AttemptOutcome.RESET)
 
 
 def is_retriable(status: int) -> bool:
-    """Return whether another attempt may get a better answer than one with this status."""
+    """Return whether a response with this status is worth another attempt."""
     return status == HTTPStatus.TOO_MANY_REQUESTS or (status >= 500 and status != HTTPStatus.NOT_IMPLEMENTED)
 
 

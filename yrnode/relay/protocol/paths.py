@@ -1,4 +1,7 @@
-"""Which paths of a router or a rank are inference, and which are open. In the patterns, `*` stands for any text."""
+"""Classify the URL paths of routers and ranks: which are inference, and which clients may use.
+
+In the patterns, `*` matches any text.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ _INFERENCE = {
     "/v1/decisions": ("",),
     "/v1/systemone": ("",),
 }
-"""The ends of the paths of inference, and the beginnings with which vLLM serves them. A router may have others."""
+"""The suffix of each inference path, with the prefixes under which vLLM serves it. A router may have others."""
 _INFERENCE_ENDS = tuple(_INFERENCE)
 INFERENCE_PATHS = tuple(beginning + end for end, beginnings in _INFERENCE.items() for beginning in beginnings)
 _WITHOUT_PROMPT = ("/count_tokens", "/tokenize", "/detokenize", "/render", "/derender", "/cancel")
@@ -38,7 +41,7 @@ _CLIENT_PATHS = (
     *("/v1/chat/completions/*", "/v1/messages/*", "/v1/responses/*", "/v1/completions/*", "/v1/audio/*"),
     *("/cohere/v2/chat/*", "/v1/models", "/v1/models/*", "/tokenize", "/detokenize", "/version"),
 )
-"""Not all of `/v1/`: vLLM also loads adapters and instructs its engines there."""
+"""The paths that clients may use. They are not all of `/v1/`, where vLLM also has administrative routes."""
 _HEALTH_PATHS = ("/health", "/healthcheck", "/liveness", "/readiness", "/ping")
 _ADMINISTRATION_PATHS = (
     *("/add_worker", "/remove_worker", "/list_workers", "/workers", "/workers/*"),
@@ -46,7 +49,7 @@ _ADMINISTRATION_PATHS = (
 )
 """The routes with which vllm-router and the sample proxies list and change where requests go."""
 _AMBIGUOUS = re.compile(r"[%;?#\\\x00-\x1f\x7f]|/\.\.?(/|$)")
-"""A server may take a decoded path with one of these for another path."""
+"""Matches characters and dot segments for which a server may resolve a decoded path to another one."""
 
 
 class PathKind(Enum):
@@ -57,7 +60,10 @@ class PathKind(Enum):
 
 
 def classify_path(raw_path: str, health_path: str = "", further_paths: Iterable[str] = ()) -> PathKind:
-    """`raw_path`: still encoded, as it is passed on. Only a plain spelling of an open path is open."""
+    """Return who may use a path.
+
+    `raw_path` is still URL-encoded, as it is forwarded. An unusual spelling of an allowed path is closed.
+    """
     if raw_path in INFERENCE_PATHS:
         return PathKind.CLIENT
     decoded = unquote(raw_path)

@@ -11,15 +11,15 @@ from http import HTTPStatus
 from itertools import pairwise
 
 COMPLETED = "completed"
-"""The client has got the whole response."""
+"""The outcome of a request whose client has got the whole response."""
 REJECTED = "rejected"
-"""A rank or the router has responded with a client error, such as 400."""
+"""The outcome of a request to which a rank or the router has responded with a client error, such as 400."""
 REFUSED = "refused"
-"""The relay has ended the request itself, before any output."""
+"""The outcome of a request that the relay has ended itself, before any output."""
 LOST = "lost"
-"""The service has failed the request."""
+"""The outcome of a request that has failed because of a fault in the service."""
 CANCELLED = "cancelled"
-"""The client has left."""
+"""The outcome of a request whose client has left. A request that still runs has it too."""
 
 
 @dataclass
@@ -27,9 +27,9 @@ class AttemptRecord:
     """One attempt of a request. Its times are seconds."""
 
     rank: str = ""
-    """The component that has got the request, or its decode stage. It is empty if a router has chosen it."""
+    """The rank that has got the request, or its decode stage. Empty if a router has chosen the rank."""
     group: str = ""
-    """Behind a router, it is known only for streams with marks."""
+    """The rank's group. Behind a router, it is known only for streams with marks."""
     revision: str = ""
     generation: int = 0
     prefill: str = ""
@@ -40,23 +40,23 @@ class AttemptRecord:
     status: int = 0
     """The status of the rank's response, or 0 without one."""
     error: str = ""
-    """The kind of its error, if `error_kinds.py` has it."""
+    """The kind of the rank's error, if `error_kinds.py` recognizes it."""
     load: int = 0
     """How many other requests of this relay the rank had at the beginning."""
     capacity: int = 0
     """How many requests the rank computes at once."""
     cached_size: int = 0
-    """The bytes of the body that this instance of the rank has got in the conversation's previous turn."""
+    """The bytes of the body that the rank has probably cached: the size of the conversation's last turn there."""
     prompt_rate: int = 0
-    """The uncached bytes per second that the rank has got shortly before and during the attempt."""
+    """The bytes of uncached prompts per second that the rank has received shortly before and during the attempt."""
     body_rate: int = 0
-    """The same with the bytes that the rank has probably cached."""
+    """Like `prompt_rate`, but including the bytes that the rank has probably cached."""
     began_s: float = 0.0
     """The time from the request's arrival to this attempt. The other times begin with the attempt."""
     ttft_s: float | None = None
     duration_s: float = 0.0
     events: int = 0
-    """How many events of a stream it has passed on."""
+    """How many events of a stream the attempt has forwarded to the client."""
 
     @property
     def prefill_group(self) -> str:
@@ -68,7 +68,7 @@ class RequestRecord:
     """One request as its client has seen it. Its times are seconds since the arrival."""
 
     id: str
-    """The `X-Request-Id` of its response."""
+    """The request's ID, which is the `X-Request-Id` of its response."""
     time: float
     """The arrival, in seconds since the epoch."""
     address: str
@@ -81,7 +81,10 @@ class RequestRecord:
     """The path, without its query."""
     model: str = ""
     is_inference: bool = False
-    """It is false for a response that runs in the background, because the relay does not see its generation."""
+    """Whether this is an inference request.
+
+    One that runs in the background is not, since the relay does not see its generation.
+    """
     is_stream: bool = False
     size: int = 0
     """The bytes of the request's body."""
@@ -91,17 +94,17 @@ class RequestRecord:
     status: int = 0
     """The status of the response, or of the error event that has ended a stream. It is 0 without a response."""
     outcome: str = CANCELLED
-    """One of the constants of this module."""
+    """How the request has ended: `COMPLETED`, `REJECTED`, `REFUSED`, `LOST` or `CANCELLED`."""
     code: str = ""
-    """The relay's code for a refused or lost request."""
+    """The relay's error code for a refused or lost request."""
     last_failure: str = ""
-    """How the last failed attempt has ended, in the relay's words."""
+    """How the last failed attempt has ended, as the text of its `AttemptOutcome`."""
     wait_s: float = 0.0
     """The time in which no rank had the request, after its body had arrived."""
     was_delayed: bool = False
-    """It has waited for another attempt before its response began."""
+    """Whether the request has waited for another attempt before its response began."""
     was_resumed: bool = False
-    """It has waited for another attempt during its stream."""
+    """Whether the request has waited for another attempt in the middle of its stream."""
     ttft_s: float | None = None
     """The time to the first event of a stream."""
     duration_s: float = 0.0
@@ -110,9 +113,9 @@ class RequestRecord:
     completion_tokens: int | None = None
     finish_reason: str = ""
     is_blank: bool = False
-    """The response is not streamed, and has neither a text nor a tool call."""
+    """Whether a response without a stream has neither a text nor a tool call."""
     digest: str = ""
-    """Only if it was compared: a hash of the body, with a secret of the running relay."""
+    """A keyed hash of the body, if the request was tried on another replica after a rejection."""
     attempts: list[AttemptRecord] = field(default_factory=list)
 
     @property
@@ -121,22 +124,25 @@ class RequestRecord:
 
     @property
     def is_error(self) -> bool:
-        """Whether it has failed through a fault or a limit of the service, and not through its own."""
+        """Whether the request has failed through a fault or a limit of the service, not through its own mistake."""
         is_unavailable = self.outcome == REFUSED and self.status >= HTTPStatus.INTERNAL_SERVER_ERROR
         return self.outcome == LOST or is_unavailable or self.status == HTTPStatus.TOO_MANY_REQUESTS
 
     @property
     def is_ordinary(self) -> bool:
-        """Whether one attempt has completed it, or its client has left."""
+        """Whether the request had at most one attempt, and was completed or cancelled by its client."""
         return self.outcome in (COMPLETED, CANCELLED) and len(self.attempts) <= 1
 
     @property
     def stratum(self) -> tuple[bool, bool]:
-        """The class in which it is sampled and kept, so that a flood in one class displaces nothing in another."""
+        """The class in which the record is sampled and kept, so that a flood in one displaces nothing in another."""
         return self.is_ordinary, self.find_dispute() is not None
 
     def find_dispute(self) -> tuple[AttemptRecord, AttemptRecord] | None:
-        """Find the attempt that a rank has rejected and the next one, if another rank has accepted that."""
+        """Return an attempt that a rank has rejected and the next one, if another rank has accepted that.
+
+        Otherwise return None.
+        """
         for first, second in pairwise(self.attempts):
             # The events are counted only at the end of an attempt.
             has_output = second.events > 0 or second.ttft_s is not None

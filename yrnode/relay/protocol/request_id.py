@@ -1,4 +1,4 @@
-"""The names of a request: its ID, and the trace that it belongs to. A client may choose both."""
+"""Read and sanitize the identifiers that a client may give its request: the request ID and the trace context."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ TRACE_HEADER = "traceparent"
 MAX_NAME_LENGTH = 200
 MAX_SHORT_ID_LENGTH = 64
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=$|-)")
-"""The form of W3C Trace Context. A later version may append fields."""
+"""Matches a valid `traceparent` header of W3C Trace Context. A later version may append fields."""
 
 
 def clean_name(text: str) -> str:
@@ -24,6 +24,6 @@ def shorten_id(request_id: str) -> str:
 
 
 def read_traceparent(header: str) -> str:
-    """Return its known fields, or an empty string if it is invalid."""
+    """Return the known fields of a `traceparent` header, or an empty string if it is invalid."""
     found = _TRACEPARENT.match(header)
     return found[0] if found else ""

@@ -22,9 +22,9 @@ class RecordSample(TypedDict):
 
 
 class RecordSampler:
-    """Keeps a uniform sample of each stratum of the records since the last report.
+    """Keeps a uniform sample of each `RequestRecord.stratum` since the last report.
 
-    So many good requests cannot hide a few failed ones, nor the other way around.
+    Many good requests thus cannot hide a few failed ones, nor the other way around.
     """
 
     def __init__(self) -> None:

@@ -7,12 +7,15 @@ import math
 from yrnode.relay.protocol.messages import RelayLimit
 
 OVERLOAD_AFTER_S = 2.0
-"""A shorter wait for a busy rank or a busy process is not reported."""
+"""How long a rank or a process must be too busy before the relay reports an overload."""
 SMALL_BATCH = 5
-"""So many requests hardly slow each other down, so they may share a rank while the others are idle."""
+"""The number of requests that hardly slow each other down, and so may share a rank while others are idle."""
 OVERLOAD_LASTS_S = 10.0
 MAX_LAG_S = 0.1
-"""A request needs about 20 iterations of the event loop, so more lag delays it by seconds."""
+"""The lag of the event loop above which a process is behind.
+
+A request needs about 20 iterations of the loop, so more lag delays it by seconds.
+"""
 LIMITS_BY_CODE: dict[str, RelayLimit] = {"too_many_bytes": "max_bytes", "too_many_waiting": "max_waiting"}
 
 
@@ -27,7 +30,11 @@ class RelaySaturation:
             self._reached_at[LIMITS_BY_CODE[code]] = now
 
     def record_sample(self, now: float, lag_s: float, progress: int, *, has_backlog: bool) -> None:
-        """`lag_s`: how late a timer was. `progress`: the process's counter. `has_backlog`: new connections wait."""
+        """Record whether the process keeps up with its clients.
+
+        `lag_s`: how late a timer was. `progress`: its counter of socket operations. `has_backlog`: new connections
+        wait.
+        """
         is_behind = (has_backlog or lag_s > MAX_LAG_S) and progress != self._progress
         self._progress = progress
         self._behind_since = min(self._behind_since, now) if is_behind else math.inf

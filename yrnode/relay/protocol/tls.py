@@ -10,14 +10,15 @@ from typing import Any
 
 RECORD_BYTES = 1 << 14
 READ_BYTES = 1 << 16
-"""Larger reads save little time, and OpenSSL keeps a buffer for the largest read of each connection."""
+"""The size of one socket read. A larger one saves little, and OpenSSL keeps a buffer as large per connection."""
 MEMORY_DIR = "/dev/shm"  # noqa: S108  only for a file without a name
 
 
 def share_tls_buffer() -> None:
-    """Since Python 3.11, asyncio fills a buffer of 256 kB for each TLS connection, and has no setting for it.
+    """Patch asyncio so that all TLS connections of the process share one read buffer.
 
-    One buffer is enough for all, because each read is copied to OpenSSL before the next one begins.
+    Since Python 3.11, it fills a buffer of 256 kB for each, and has no setting for that. One buffer is enough,
+    because each read is copied to OpenSSL before the next one begins.
     """
     protocol: Any = sslproto.SSLProtocol
     initialize = protocol.__init__
@@ -54,7 +55,7 @@ class RenewableContext(ssl.SSLContext):
         return bool(self._pem)
 
     def renew(self, pem: str) -> None:
-        """An empty text keeps the present certificate."""
+        """Use this private key and certificate chain for new connections. An empty text keeps the present ones."""
         if pem and pem != self._pem:
             self._latest = load_context(pem)
             self._pem = pem

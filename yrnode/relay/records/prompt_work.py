@@ -1,4 +1,7 @@
-"""Estimate how much prompt work each rank has, so that only like requests are compared. It decides nothing."""
+"""Estimate each rank's prefill work for the records, so that the daemon compares requests under similar load.
+
+The relay's own decisions do not use these estimates.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from dataclasses import dataclass
 from yrnode.relay.protocol.record import AttemptRecord
 
 MEMORY_S = 15.0
-"""A prompt delays other requests for a while, so its weight fades with this time constant."""
+"""The time constant with which a prompt's weight decays, because it delays other requests only for a while."""
 _TURNS = 1 << 16
 _RANKS = 1 << 14
 _TURN_NUMBERS = 2
@@ -21,7 +24,7 @@ _RANK_NUMBERS = 3
 
 @dataclass(frozen=True)
 class Inflow:
-    """The bytes that a rank has got: lately, and since the relay's start."""
+    """A reading of the request bytes that a rank has received: a decaying sum, and the total since the start."""
 
     recent: float
     total: float
@@ -34,7 +37,10 @@ class Inflow:
 
 @dataclass(frozen=True)
 class RankInflows:
-    """The least and the most prompt work of a rank. A turn that looks cached may have been evicted, or edited."""
+    """A rank's inflow without and with the bytes that it has probably cached.
+
+    The true work lies between them, because a turn that looks cached may have been evicted or edited.
+    """
 
     uncached: Inflow
     whole: Inflow
@@ -45,9 +51,9 @@ class RankInflows:
 
 
 class PromptWork:
-    """The processes of a relay share these tables, so it is created before they fork.
+    """Tables of the conversations' last turns and the ranks' inflows. Create it before the processes fork.
 
-    They have no lock, because a lost update or a collision only spoils one estimate.
+    The tables are in shared memory without a lock, because a lost update or a collision only spoils one estimate.
     """
 
     def __init__(self) -> None:
@@ -56,13 +62,13 @@ class PromptWork:
         self._inflows = memoryview(mmap.mmap(-1, _RANKS * _RANK_NUMBERS * 8)).cast("d")
 
     def number_conversation(self, conversation: bytes | None) -> int:
-        """Return a number from which no guess of the prompt can be confirmed, or 0 without a conversation."""
+        """Return a conversation's number for the log, or 0. It is keyed, so it cannot confirm a guessed prompt."""
         if conversation is None:
             return 0
         return int.from_bytes(hashlib.blake2s(conversation, key=self._secret, digest_size=4).digest(), "big")
 
     def record_turn(self, conversation: int, url: str, generation: int, size: int) -> int:
-        """Return the size of the conversation's previous body at this instance of the rank, or 0."""
+        """Record the size of a turn's body. Return that of the previous turn at this instance of the rank, or 0."""
         checksum = zlib.crc32(f"{conversation} {url} {generation}".encode())
         at = checksum % _TURNS * _TURN_NUMBERS
         previous = self._turns[at + 1] if self._turns[at] == checksum else 0

@@ -14,14 +14,17 @@ _FINISH_REASON = re.compile(
     rb'"(?:finish|stop)_reason": ?"(stop|length|tool_calls|content_filter|abort|error|repetition'
     rb'|end_turn|max_tokens|stop_sequence|tool_use)"'
 )
-"""Only known values count, because vLLM's `stop_reason` may be a text of the request."""
+"""Matches only the known finish reasons, because vLLM's `stop_reason` may be a text from the request."""
 _BLANK_TEXT = re.compile(rb'"(?:content|text)": ?(?:""|null|\[\])')
 _TOOL_CALL = re.compile(rb'"(?:arguments|tool_use)"')
 _REASONING = re.compile(rb'"reasoning(?:_content)?": ?"[^"]')
 
 
 def read_response_end(tail: bytes, record: RequestRecord) -> None:
-    """Add to the record what the bytes show, in the form of any API."""
+    """Add the token counts and the finish reason to the record, from the last bytes of a response of any API.
+
+    The response is not parsed.
+    """
     if counts := _PROMPT_TOKENS.findall(tail):
         record.prompt_tokens = int(counts[-1])
     if counts := _COMPLETION_TOKENS.findall(tail):

@@ -16,11 +16,11 @@ from yrnode.relay.protocol.request_id import ID_HEADER, TRACE_HEADER, clean_name
 from yrnode.relay.records.response_end import TAIL_BYTES, read_response_end
 
 MAX_ATTEMPTS = 16
-"""A request may make hundreds during an outage. Its record has the first and the last ones."""
+"""The most attempts that a record keeps: the first and the last ones. An outage may cause hundreds."""
 LAST_WRITES = 3
-"""A stream may end with an event for the finish reason, one for the usage, and one that closes it."""
+"""How many of the last writes are kept. A stream may end with a finish reason, a usage and a closing event."""
 MIN_KEY_LENGTH = 8
-"""A shorter key may be part of a name by chance."""
+"""The length from which an API key is redacted in a record. A shorter one may be part of a name by chance."""
 
 
 class RequestTrace:
@@ -38,7 +38,7 @@ class RequestTrace:
         )
         self.is_test = False
         self.is_routine = False
-        """It is a health check, or a request of yrnode itself."""
+        """Whether this is a health check or a request of yrnode itself, which the access log omits."""
         self.offered_keys: Sequence[str] = ()
         self._is_id_final = bool(own_id)
         self._arrived_at = time.monotonic()
@@ -78,7 +78,7 @@ class RequestTrace:
             self.record.was_delayed = True
 
     def record_output(self, data: bytes) -> None:
-        """Record a part of a successful response. Those between the first and the last ones may be left out."""
+        """Record a part of a successful response, for the TTFT and the usage. Callers may skip the middle parts."""
         self._last_writes.append(data[-TAIL_BYTES:])
         record = self.record
         if record.is_stream and record.attempts and record.attempts[-1].ttft_s is None:
@@ -88,14 +88,14 @@ class RequestTrace:
                 record.ttft_s = age_s
 
     def record_headers(self, status: int, headers: Mapping[str, str]) -> None:
-        """Record the beginning of the response. An ID from a rank or a router is kept, because their logs have it."""
+        """Record the response's status and ID. An ID from a rank or a router is kept, because their logs have it."""
         if not self._is_id_final:
             self.record.id = clean_name(headers.get(ID_HEADER, "")) or self.record.id
             self._is_id_final = True
         self.record.status = self.record.status or status
 
     def record_whole_response(self, response: web.Response) -> None:
-        """Record a response that is sent only after the record has ended."""
+        """Record a complete response now, because aiohttp sends it only after the record is finished."""
         self.record_headers(response.status, response.headers)
         if self.record.outcome == CANCELLED:
             self.record_end(classify_status(response.status), response.status)
@@ -134,19 +134,19 @@ _TRACE = web.RequestKey("trace", RequestTrace)
 
 
 def get_trace(request: web.BaseRequest) -> RequestTrace:
-    """Return the request's trace. The first call begins it."""
+    """Return the request's `RequestTrace`, which the first call creates."""
     if _TRACE not in request:
         request[_TRACE] = RequestTrace(request)
     return request[_TRACE]
 
 
 def is_test_request(request: web.BaseRequest) -> bool:
-    """Return whether the guard has recognized it as a test of yrnode."""
+    """Return whether the guard has recognized the request as a test of yrnode."""
     return get_trace(request).is_test
 
 
 def _redact_key(record: RequestRecord, key: str) -> None:
-    """A client may have put its key into the wrong field."""
+    """Replace the API key in the record's texts, in case a client has put it into the wrong field."""
     if len(key) >= MIN_KEY_LENGTH:
         record.id = record.id.replace(key, "***")
         record.api = record.api.replace(key, "***")
