@@ -35,7 +35,7 @@ from tests.support.releases import VERSION_0_4_0
 from tests.support.waiting import until
 from yrnode.config.certificates import read_relay_certificate
 from yrnode.injected.middleware import marks
-from yrnode.relay.json_body import parse_body
+from yrnode.relay.client import parse_body
 
 SIZES = (200_000, 600_000, 2_000_000)
 COMPARED_SIZE = 600_000

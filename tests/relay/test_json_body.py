@@ -13,9 +13,8 @@ from aiohttp.test_utils import make_mocked_request
 from yrnode.injected.middleware import marks
 from yrnode.relay import server
 from yrnode.relay.access import Access
-from yrnode.relay.client import RelayClient
+from yrnode.relay.client import RelayClient, parse_body
 from yrnode.relay.errors import RelayError
-from yrnode.relay.json_body import parse_body
 
 CHAT = "/v1/chat/completions"
 REQUEST = make_mocked_request("POST", CHAT)

@@ -19,8 +19,7 @@ from yrnode.relay.guard import EntryGuard
 from yrnode.relay.protocol.error_kinds import ABORTED
 from yrnode.relay.protocol.record import COMPLETED, LOST, AttemptRecord, RequestRecord
 from yrnode.relay.protocol.sample import SAMPLE_SIZE, RecordSampler
-from yrnode.relay.records.response_end import read_response_end
-from yrnode.relay.records.trace import is_test_request
+from yrnode.relay.request_trace import is_test_request, read_response_end
 
 VERSIONS = {"blue": {"revision": "1-a", "generation": 3}, "green": {"revision": "2-b", "generation": 4}}
 

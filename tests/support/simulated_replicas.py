@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 from yrnode.relay.client import UNAVOIDED_SHARE
 from yrnode.relay.preferences import leave_out_avoided
+from yrnode.relay.prompt_work import PromptWork
 from yrnode.relay.protocol.record import COMPLETED, AttemptRecord, RequestRecord
 from yrnode.relay.rank_choice import CachedPrompt, Target, choose_rank
-from yrnode.relay.records.prompt_work import PromptWork
 from yrnode.relay.routes import RouteTable
 
 PREFILL_BYTES_PER_S = 32_000

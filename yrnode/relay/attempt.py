@@ -35,7 +35,7 @@ from yrnode.relay.protocol.outcome import (
 )
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.trace import classify_status
+from yrnode.relay.request_trace import classify_status
 from yrnode.relay.silence_watch import CHECK_PERIOD_S, SilenceWatch
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES

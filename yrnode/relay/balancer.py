@@ -12,6 +12,7 @@ from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError
 from yrnode.relay.last_ranks import LastRanks
 from yrnode.relay.preferences import leave_out_avoided, select_siblings
+from yrnode.relay.prompt_work import PromptWork
 from yrnode.relay.protocol.messages import RelayClusterState, RelaySettings
 from yrnode.relay.protocol.request_id import MAX_NAME_LENGTH
 from yrnode.relay.rank_choice import (
@@ -25,7 +26,6 @@ from yrnode.relay.rank_choice import (
     estimate_prefill_waits,
     estimate_replica_waits,
 )
-from yrnode.relay.records.prompt_work import PromptWork
 from yrnode.relay.routes import (
     RouteTable,
     can_router_deliver,

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from aiohttp import web
+from pydantic_core import from_json
 
 from yrnode.injected.middleware import marks
 from yrnode.relay.access import Access
@@ -18,11 +19,10 @@ from yrnode.relay.cors import build_cors_headers
 from yrnode.relay.demand import read_demand, read_max_tokens
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
-from yrnode.relay.json_body import encode_body, parse_body
 from yrnode.relay.protocol.messages import CorsRules
 from yrnode.relay.protocol.paths import is_inference
 from yrnode.relay.protocol.request_id import shorten_id
-from yrnode.relay.records.trace import get_trace, is_test_request
+from yrnode.relay.request_trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
 SMALL_WRITE_BYTES = 8192
@@ -32,6 +32,7 @@ _UNBUFFERED = {"X-Accel-Buffering": "no"}
 _OWN_STREAM_HEADERS = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache", **_UNBUFFERED}
 UNAVOIDED_SHARE = 1 / 16
 """The share of requests that may go to an avoided replica, and so show whether it has recovered."""
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 _RANDOM = random.SystemRandom()
 
 
@@ -209,3 +210,17 @@ def _needs_json(request: web.Request) -> bool:
     if not is_inference(request.method, request.path) or "Content-Encoding" in request.headers:
         return False
     return request.content_type == "application/json" or request.path.endswith(marks.APIS)
+
+
+def parse_body(body: bytes) -> object:
+    """Parse a request body as vLLM does: return or raise what `json.loads` would, in less time."""
+    try:
+        return from_json(body, allow_inf_nan=True, cache_strings="all")
+    except ValueError:
+        # Only `json.loads` accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
+        return json.loads(body)
+
+
+def encode_body(value: object) -> bytes:
+    """Encode a value as compact JSON in UTF-8, in which a lone surrogate is escaped."""
+    return _ENCODER.encode(value).encode(errors="backslashreplace")

@@ -29,8 +29,8 @@ from yrnode.relay.protocol.tls import RenewableContext
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.request_log import RequestLog
+from yrnode.relay.request_trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.running_requests import describe_running
 from yrnode.relay.state_updates import StateUpdates

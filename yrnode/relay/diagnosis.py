@@ -20,7 +20,7 @@ from yrnode.relay.protocol.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcom
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
 
 START_S = 2.0
-"""After this time, a request without a stream counts as having made progress, since it has no events to show it."""
+"""The time after which a request without a stream counts as having made progress, since it has no events."""
 REMOVAL_S = 2.0
 """How long a failed request waits for the daemon to remove a dead rank. An earlier retry could reach it again."""
 SLOW_REMOVAL_S = 5.0

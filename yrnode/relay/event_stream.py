@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from typing import Any
 
 import aiohttp
 from aiohttp import web
 
 from yrnode.injected.middleware import marks
 from yrnode.relay.client import EVENT_STREAM, RelayClient
-from yrnode.relay.empty_events import is_empty_event
 from yrnode.relay.errors import InvalidRequestError, parse_error_event
 from yrnode.relay.fast_path import FastPath
 
@@ -17,6 +18,7 @@ PROOF_EVENTS = 8
 """The number of new events after which an attempt has shown that its request does not crash the engine."""
 _STEP_MARK = marks.PREFIX + b"["
 _MARK_AT = len(marks.PREFIX)
+_OPENING_EVENTS = (b"event: message_start\n", b"event: response.created\n", b"event: response.in_progress\n")
 _BUSY = 429
 
 
@@ -177,3 +179,24 @@ class EventStreamReader:
         data = b"\n\n".join(self._held[:count]) + b"\n\n"
         del self._held[:count]
         return data
+
+
+def is_empty_event(event: bytes) -> bool:
+    """Return whether vLLM also sends this event for a request that fails before its first token.
+
+    After a failed load from the external cache, vLLM 0.23 sends only such events, and ends the stream as a success.
+    An event of an unknown form is not empty, so that it is forwarded.
+    """
+    if event.startswith(_OPENING_EVENTS):
+        return True
+    try:
+        data = json.loads(event.partition(b"data:")[2])
+        if event.startswith(b"event: message_delta\n"):
+            return not data["usage"]["output_tokens"]
+        return all(map(_has_only_role, data["choices"]))
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return False
+
+
+def _has_only_role(choice: Any) -> bool:
+    return not choice.get("finish_reason") and [key for key, value in choice["delta"].items() if value] == ["role"]

@@ -13,7 +13,7 @@ from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.protocol.gateways import TrustedGateways, is_local_address
 from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
 from yrnode.relay.protocol.paths import PathKind, classify_path
-from yrnode.relay.records.trace import get_trace
+from yrnode.relay.request_trace import get_trace
 
 RULES_TIMEOUT_S = 10.0
 """How long a request waits at a new relay for the daemon to send the first access rules."""

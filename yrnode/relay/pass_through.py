@@ -16,7 +16,7 @@ from yrnode.relay.protocol.outcome import AttemptOutcome
 from yrnode.relay.protocol.record import LOST, REFUSED
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.trace import classify_status, is_test_request
+from yrnode.relay.request_trace import classify_status, is_test_request
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
 PREFLIGHT_RETRY_S = 1.0

@@ -5,8 +5,8 @@ Example: a request with a dead image link arrives while one of two replicas is f
     attempt   outcome      what follows it                 cause          decision
     1, blue   BUSY                                         OVERLOAD       wait
     2, green  RESET        the daemon removes green        INTERRUPTION   replay
-    3, blue   RANK_ERROR   blue answers another request    BAD_REQUEST    retry
-    4, blue   RANK_ERROR   blue answers another request    BAD_REQUEST    pass the error on
+    3, blue   RANK_ERROR   blue serves another request     BAD_REQUEST    retry
+    4, blue   RANK_ERROR   blue serves another request     BAD_REQUEST    pass the error on
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from yrnode.relay.protocol.record import CANCELLED, REJECTED, RequestRecord
 from yrnode.relay.protocol.sample import RecordSampler
 
 if TYPE_CHECKING:
-    from yrnode.relay.records.trace import RequestTrace
+    from yrnode.relay.request_trace import RequestTrace
 
 _FAILURES = (REJECTED, AttemptOutcome.RANK_ERROR.name.lower())
 

@@ -34,7 +34,7 @@ from yrnode.relay.protocol.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.protocol.record import LOST
 from yrnode.relay.protocol.request_id import ID_HEADER
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.records.trace import get_trace, is_test_request
+from yrnode.relay.request_trace import get_trace, is_test_request
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout

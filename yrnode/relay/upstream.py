@@ -15,10 +15,10 @@ from yrnode.injected.middleware.stalls import NAME_HEADER
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.headers import build_request_headers
+from yrnode.relay.prompt_work import RankInflows
 from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.protocol.record import AttemptRecord
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.prompt_work import RankInflows
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """The errors after which the target has not received the request. The session's only timeout is to connect."""

@@ -19,7 +19,7 @@ ID_HEADER = "x-yrnode-stream"
 PATH = "/yrnode/streams/"
 CONTENT_TYPE = "application/x-yrnode-progress"
 MAX_ID_LENGTH = 64
-"""A longer stream ID is ignored, because a relay of 0.5.0 passes on whatever a client sends in the header."""
+"""The longest stream ID that is tracked. A relay of 0.5.0 passes on whatever a client sends in the header."""
 KEPT_ENDS = 10_000
 
 

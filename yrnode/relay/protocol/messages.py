@@ -199,7 +199,10 @@ class RelayRoutes(TypedDict, total=False):
     avoided: list[str]
     """The groups and ranks to which the relay prefers others. A daemon of 0.5.0 sends neither this nor the next."""
     watched: list[str]
-    """The groups on trial in a rollout or under suspicion. Their rejections are always tried on another replica."""
+    """The groups that are suspected or whose rollout may still roll back.
+
+    Their rejections are always tried on another replica.
+    """
 
 
 class RelayClusterState(RelayRoutes):

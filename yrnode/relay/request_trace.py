@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections import deque
@@ -13,7 +14,6 @@ from aiohttp import web
 
 from yrnode.relay.protocol.record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
 from yrnode.relay.protocol.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
-from yrnode.relay.records.response_end import TAIL_BYTES, read_response_end
 
 MAX_ATTEMPTS = 16
 """The most attempts that a record keeps: the first and the last ones. An outage may cause hundreds."""
@@ -21,6 +21,19 @@ LAST_WRITES = 3
 """How many of the last writes are kept. A stream may end with a finish reason, a usage and a closing event."""
 MIN_KEY_LENGTH = 8
 """The length from which an API key is redacted in a record. A shorter one may be part of a name by chance."""
+TAIL_BYTES = 2048
+"""How much of the end of each write is kept for `read_response_end`."""
+# Inside a JSON string, the closing quote of these names would be escaped.
+_PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})\b')
+_COMPLETION_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})\b')
+_FINISH_REASON = re.compile(
+    rb'"(?:finish|stop)_reason": ?"(stop|length|tool_calls|content_filter|abort|error|repetition'
+    rb'|end_turn|max_tokens|stop_sequence|tool_use)"'
+)
+"""Matches only the known finish reasons, because vLLM's `stop_reason` may be a text from the request."""
+_BLANK_TEXT = re.compile(rb'"(?:content|text)": ?(?:""|null|\[\])')
+_TOOL_CALL = re.compile(rb'"(?:arguments|tool_use)"')
+_REASONING = re.compile(rb'"reasoning(?:_content)?": ?"[^"]')
 
 
 class RequestTrace:
@@ -158,3 +171,20 @@ def classify_status(status: int) -> str:
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED:
         return LOST
     return REJECTED if status >= HTTPStatus.BAD_REQUEST else COMPLETED
+
+
+def read_response_end(tail: bytes, record: RequestRecord) -> None:
+    """Add the token counts and the finish reason to the record, from the last bytes of a response of any API.
+
+    The response is not parsed.
+    """
+    if counts := _PROMPT_TOKENS.findall(tail):
+        record.prompt_tokens = int(counts[-1])
+    if counts := _COMPLETION_TOKENS.findall(tail):
+        record.completion_tokens = int(counts[-1])
+    if reasons := _FINISH_REASON.findall(tail):
+        record.finish_reason = reasons[-1].decode()
+    if not record.is_stream:
+        # Without a reasoning parser, a replica would return the unfinished reasoning as its text.
+        is_still_reasoning = record.finish_reason == "length" and _REASONING.search(tail)
+        record.is_blank = bool(_BLANK_TEXT.search(tail)) and not (_TOOL_CALL.search(tail) or is_still_reasoning)
