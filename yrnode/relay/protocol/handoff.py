@@ -1,4 +1,7 @@
-"""Send one request through a prefill and a decode rank. `injected/middleware/handoffs.py` has the protocol."""
+"""Send one request through a prefill and a decode rank. `injected/middleware/handoffs.py` has the protocol.
+
+The caller may cancel or die at any time, because the ranks free the blocks without it.
+"""
 
 from __future__ import annotations
 

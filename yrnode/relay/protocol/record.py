@@ -36,7 +36,7 @@ class AttemptRecord:
     """The component that has computed the prompt for a decode rank."""
     prefill_revision: str = ""
     outcome: str = CANCELLED
-    """`COMPLETED`, `REJECTED`, `CANCELLED`, or the name of an `AttemptOutcome` in lower case."""
+    """How the attempt has ended: `COMPLETED`, `REJECTED`, `CANCELLED`, or an `AttemptOutcome` in lower case."""
     status: int = 0
     """The status of the rank's response, or 0 without one."""
     error: str = ""
