@@ -1,6 +1,7 @@
 """Run a suite of tests. Further arguments go to pytest. The Makefile installs what each suite needs."""
 
 import argparse
+import os
 import signal
 import subprocess
 import sys
@@ -78,6 +79,7 @@ def main():
     parser.add_argument("--install", action="store_true", help="install the large programs that the tests need")
     options, arguments = parser.parse_known_args()
     options.is_partial = bool(options.marks or set(arguments) - {"--no-skips"})
+    os.environ.setdefault("YRNODE_TEST_FAULTS_S", str(SUITES[options.suite].seeded_faults_s))
     codes = set(run_parts(options, arguments)) - {NO_TESTS}
     if not options.results:
         return codes == {PASSED}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.ci.results import Result, add_result, read_results
-from tests.ci.suites import KINDS, RELEASE_PATHS, SCENARIO_TESTS, list_names
+from tests.ci.suites import KINDS, OLDER_LABS_IN_ALL, RELEASE_PATHS, SCENARIO_TESTS, list_names
 from tests.support.ascend_releases import NEWEST, find_release
 
 WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
@@ -66,7 +66,9 @@ def derive_marks(item):
     marks = {mark.name for mark in item.iter_markers()}
     if "arm" in marks:
         yield "heavy"
-    uses_older_lab = "ascend" in marks and find_release(item.nodeid) != NEWEST
+    file = item.nodeid.partition("::")[0]
+    release = find_release(item.nodeid)
+    uses_older_lab = "ascend" in marks and release != NEWEST and (file, release) not in OLDER_LABS_IN_ALL
     is_in_release_path = item.nodeid.startswith(RELEASE_PATHS) and marks.intersection(KINDS)
     if marks & {"foreign", "vllm"} or uses_older_lab or is_in_release_path:
         yield "release"

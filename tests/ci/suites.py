@@ -23,6 +23,8 @@ QUICK_PATHS = (
 """`make test` runs their fast tests: decisions, the rules of the source and the interface, and one real stack."""
 RELEASE_PATHS = ("tests/arm/", "tests/packaging/", "tests/versions/")
 """Their tests that are not fast get the mark `release`, as do `foreign` ones, vLLM on CPU and older labs."""
+OLDER_LABS_IN_ALL = {("tests/ascend/test_failed_loads.py", "0.23.0.post1")}
+"""`make test-all` also runs each of these files on this older release, because they guard against wrong responses."""
 SCENARIO_TESTS = tuple(sorted({f"tests/{test}" for tests in SCENARIOS.values() for test in tests}))
 """They get the mark `scenario`."""
 LARGE_INSTALLATIONS = {
@@ -51,6 +53,8 @@ class Suite(NamedTuple):
     fast: Selection | None = None
     queued: Selection | None = None
     fast_jobs: int = 4
+    seeded_faults_s: int = 0
+    """The default of YRNODE_TEST_FAULTS_S. With 0, each kind of seeded fault occurs once."""
 
 
 def list_names(test_id):
@@ -80,6 +84,6 @@ SUITES = {
         Selection(_FAST, tuple(f"--ignore={path}" for path in QUICK_PATHS)),
         Selection(f"{_NOT_FAST} and scenario", _by_default(_SCENARIO_FILES), SCENARIO_TESTS),
     ),
-    "all": Suite(Selection(_FAST), Selection(f"{_NOT_FAST} and not release")),
+    "all": Suite(Selection(_FAST), Selection(f"{_NOT_FAST} and not release"), seeded_faults_s=180),
     "release": Suite(queued=Selection("release")),
 }

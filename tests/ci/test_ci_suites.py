@@ -29,12 +29,12 @@ def run_suite(tmp_path):
     """Runs a suite in a project whose only tests are those of `source`."""
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p tests.ci.plugin -rsx --disable-warnings\n")
 
-    def run(source, *arguments):
+    def run(source, *arguments, **variables):
         (tmp_path / "test_x.py").write_text(f"import os, pathlib, pytest\n{source}")
         command = [sys.executable, "-m", "tests.ci", "--jobs=1", *arguments]
         env = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PATH": os.environ["PATH"]}
         options = {"capture_output": True, "text": True, "timeout": scale(100)}
-        return subprocess.run(command, cwd=tmp_path, env=env, check=False, **options)
+        return subprocess.run(command, cwd=tmp_path, env=env | variables, check=False, **options)
 
     return run
 
@@ -102,6 +102,44 @@ def test_a_scenario_that_matches_no_test_fails(run_suite, tmp_path):
     assert "no test matches tests/deploy/test_first_day.py::test_two_commands" in done.stdout
     assert "no test matches tests/deploy/test_trial.py" not in done.stdout
     assert run_suite("", "acceptance", "tests/deploy").returncode == 0
+
+
+FAILED_LOADS = """
+import pytest
+
+@pytest.mark.ascend
+@pytest.mark.parametrize("release", ["0.23.0.post1", "0.26.0rc1", "0.35.0rc1"])
+def test_the_relay_hides_loads_that_keep_failing(release): pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("suite", "releases"),
+    [("acceptance", ["0.35.0rc1"]), ("all", ["0.23.0.post1", "0.35.0rc1"]), ("release", ["0.26.0rc1"])],
+)
+def test_the_releases_on_which_loads_fail(run_suite, tmp_path, suite, releases):
+    (tmp_path / "tests/ascend").mkdir(parents=True)
+    (tmp_path / "tests/ascend/test_failed_loads.py").write_text(FAILED_LOADS)
+    [passed] = list_passed(run_suite("", suite, "-v", "tests/ascend").stdout).values()
+    assert passed == [f"test_the_relay_hides_loads_that_keep_failing[{release}]" for release in releases]
+
+
+PRINT_DURATION = """
+@pytest.mark.long
+@pytest.mark.scenario
+@pytest.mark.parametrize("_", [1, pytest.param(2, marks=pytest.mark.foreign)])
+def test_duration(_):
+    from tests.ascend.seeded_faults import DURATION_S
+    print(f"faults for {DURATION_S:g} s")
+"""
+
+
+@pytest.mark.parametrize(
+    ("suite", "env", "seconds"),
+    [("acceptance", {}, 0), ("all", {}, 180), ("all", {"YRNODE_TEST_FAULTS_S": "600"}, 600), ("release", {}, 0)],
+)
+def test_the_duration_of_seeded_faults(run_suite, suite, env, seconds):
+    assert f"faults for {seconds} s" in run_suite(PRINT_DURATION, suite, "-s", "test_x.py", **env).stdout
 
 
 MEETING = """
