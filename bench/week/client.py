@@ -41,8 +41,11 @@ class _PortRecorder(aiohttp.TCPConnector):
 class Client:
     """Sends from `host` while its `with` block runs, and then waits for the unfinished requests."""
 
-    def __init__(self, host: Namespace, url: str, model: str, waits: bool = False) -> None:
+    def __init__(
+        self, host: Namespace, url: str, model: str, waits: bool = False, max_duration_s: float = MAX_DURATION_S
+    ) -> None:
         self._waits = waits
+        self._max_duration_s = max_duration_s
         self.requests: list[Request] = []
         self._host = host
         self._url = f"{url}/v1/completions"
@@ -68,7 +71,7 @@ class Client:
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as http:
             began = time.monotonic()
             tasks: list[asyncio.Task[None]] = []
-            while not self._done.is_set() and time.monotonic() - began < MAX_DURATION_S:
+            while not self._done.is_set() and time.monotonic() - began < self._max_duration_s:
                 tasks.append(asyncio.create_task(self._send_request(http, len(tasks))))
                 await asyncio.sleep(began + len(tasks) * PERIOD_S - time.monotonic())
             await asyncio.gather(*tasks)

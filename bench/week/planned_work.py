@@ -29,7 +29,7 @@ def _keeping_processes(site: Site, step: Step, component: str) -> Iterator[None]
 
 
 def change_flag(site: Site, step: Step) -> None:
-    _set_flags(site, {"max-num-seqs": 48})
+    _set_flags(site, {"max-num-seqs": site.settings["groups"]["blue"]["args"]["max-num-seqs"] + 16})
     with _keeping_processes(site, step, "worker"):
         site.apply("n2")
 
