@@ -18,7 +18,7 @@ from tests.support.changing_cluster import get_config, supervise
 from tests.support.etcd_machines import TIMEOUT_S, EtcdMachines
 from tests.support.revisions import run_command
 from tests.support.routed_node import VLLM_ROUTER
-from tests.support.several_routers import ADDRESS, PORT, add_two_routers
+from tests.support.several_routers import ADDRESS, PORT, add_two_routers, has_address
 from tests.support.steady_client import SteadyClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900)]
@@ -89,6 +89,7 @@ def test_a_spare_replaces_a_node_with_every_role(c: EtcdMachines) -> None:
     with send_requests(c, host) as during_return:
         c.switch.mend("n1")
         wait_for_spare(c, "n1")
+    assert has_address(c.switch.nodes["n0"]), "the returning node has displaced the holder that has served"
     assert c["n3"].pids() == successor
 
     with send_requests(c, host) as during_replacement:

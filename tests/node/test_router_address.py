@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -12,6 +13,8 @@ from tests.support.revisions import apply_changes, run_command
 from tests.support.several_routers import ADDRESS, SeveralRouters, get_other
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
+TAKE_OVER_S = 6
+"""keepalived repeats its gratuitous ARP once, 5 s after it has taken the address."""
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(600),
@@ -73,6 +76,11 @@ def test_a_router_that_was_cut_off_leaves_the_address_to_the_other(nodes: Severa
     nodes.switch.cut("n0")
     nodes.wait("two holders", lambda: nodes.list_holders() == ["n0", "n1"] and nodes.get_routers()["n0"] != "ready")
     nodes.wait("a node without etcd", lambda: not nodes["n0"].status()["etcd"]["available"])
+    time.sleep(TAKE_OVER_S)
+    # One that n0 sent just after its return would attract the connections of n1.
+    with nodes.count_announcements("n0") as of_cut_off, nodes.count_announcements("n1") as of_other:
+        nodes.wait("a whole period", lambda: of_cut_off() or of_other() >= 2)
+        assert of_cut_off() == 0
     nodes.switch.mend("n0")
     assert nodes.wait_serving() == "n1"
     nodes.wait("the address", nodes.can_connect)

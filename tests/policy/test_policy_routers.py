@@ -172,9 +172,20 @@ def probe_replicas(**connections: Connection) -> Snapshot:
     )
 
 
+def silence_replicas(*present: str, is_synced: bool = True) -> Snapshot:
+    """No other node of a replica answers, and etcd has this node and those of `present`."""
+    s = probe_replicas(n1=Connection.NO_ANSWER, n2=Connection.NO_ANSWER)
+    nodes = dict.fromkeys((ME, *present), s.cluster.nodes[ME])
+    return replace(change_cluster(s, nodes=nodes), cluster_synced=is_synced)
+
+
 @pytest.mark.parametrize(
     ("s", "expected"),
     [
+        (silence_replicas("s"), False),
+        (silence_replicas("s", is_synced=False), True),
+        (silence_replicas("s", "n2"), True),
+        (silence_replicas(), True),
         (probe_replicas(), False),
         (probe_replicas(n1=Connection.NO_ANSWER), False),
         (probe_replicas(n1=Connection.NO_ANSWER, n2=Connection.REFUSED), False),

@@ -26,6 +26,11 @@ NODES = ("n0", "n1", "n2")
 ADDRESS, PORT = "10.77.0.100", 21020
 STREAM_TOKENS = 100
 """A stream takes 5 s, so ten are open at any time."""
+_ALL_PROTOCOLS = 0x0003
+"""A socket for ARP alone would get no outgoing packets."""
+_ARP = 0x0806
+_ARP_SIZE = 28
+_MAX_PACKETS = 10_000
 _GROUPS = {
     name: fake_group({node: 1}, 21010, args={"fake-token-time": 0.05})
     for name, node in (("blue", "n0"), ("green", "n2"))
@@ -34,6 +39,13 @@ _GROUPS = {
 
 def get_other(router: str) -> str:
     return "n1" if router == "n0" else "n0"
+
+
+def has_address(host: netns.Namespace) -> bool:
+    with host.entered(), socket.socket() as probe, contextlib.suppress(OSError):
+        probe.bind((ADDRESS, 0))
+        return True
+    return False
 
 
 def find_programs() -> dict[str, str]:
@@ -81,13 +93,7 @@ class SeveralRouters(MachineCluster):
 
     def list_holders(self) -> list[str]:
         """The running machines that have the address, according to their kernels."""
-        return [name for name in self.nodes if self[name].left() and self._has_address(name)]
-
-    def _has_address(self, name: str) -> bool:
-        with self.switch.nodes[name].entered(), socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind((ADDRESS, 0))
-            return True
-        return False
+        return [name for name in self.nodes if self[name].left() and has_address(self.switch.nodes[name])]
 
     def wait_serving(self, *routers: str) -> str:
         """Return the node that holds the address."""
@@ -112,6 +118,24 @@ class SeveralRouters(MachineCluster):
             completed = client.completed
             self.wait("last requests", lambda: client.completed >= completed + 10)
         print(f"{client.sent} requests, {len(client.failed)} failed, {len(client.cut)} cut")
+
+    @contextlib.contextmanager
+    def count_announcements(self, name: str) -> Iterator[Callable[[], int]]:
+        """Yield a function that counts the gratuitous ARPs for the address that this machine has sent since."""
+        with self.switch.nodes[name].entered():
+            link = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ALL_PROTOCOLS))
+        packets = []
+
+        def count() -> int:
+            with contextlib.suppress(BlockingIOError):
+                for _ in range(_MAX_PACKETS):
+                    packet, (_, protocol, kind, *_) = link.recvfrom(_ARP_SIZE, socket.MSG_DONTWAIT)
+                    if (protocol, kind) == (_ARP, socket.PACKET_OUTGOING):
+                        packets.append(packet)
+            return sum(packet.count(socket.inet_aton(ADDRESS)) == 2 for packet in packets)
+
+        with link:
+            yield count
 
     def can_connect(self) -> bool:
         with self._client_host.entered(), socket.socket() as probe:

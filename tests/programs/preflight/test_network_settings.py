@@ -49,7 +49,7 @@ def test_the_address_must_be_here_and_nowhere_else(
 ) -> None:
     monkeypatch.setattr(local_node, "list_interfaces", lambda: {"eth0": addresses})
     monkeypatch.setattr(
-        address, "_probe_address", lambda probed, _: {"02:00:00:00:00:07"} if probed in answered else set()
+        address, "probe_address", lambda probed, _: {"02:00:00:00:00:07"} if probed in answered else set()
     )
     assert list_severities(network.check_node_address(create_context(tmp_path, TWO_NODES))) == [severity]
 

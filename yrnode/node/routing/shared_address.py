@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import signal
 import subprocess
@@ -12,6 +13,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from yrnode.config.local_node import find_interface
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
@@ -20,13 +22,14 @@ from yrnode.node.coordination.node_prober import probe_port
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import list_other_serving_routers
 from yrnode.policy.published_health import list_routed_groups
-from yrnode.policy.routing.shared_address import may_be_cut_off, may_hold_address
+from yrnode.policy.routing.shared_address import has_outlived_replicas, may_be_cut_off, may_hold_address
 from yrnode.process.instance import Instance
 from yrnode.process.paths import make_passable, read_text
 from yrnode.process.termination import signal_processes
 from yrnode.programs.router.address_files import CUT_OFF_FILE, WITHDRAWN_FILE
 from yrnode.programs.router.keepalived_spec import build_reload_command
 from yrnode.relay.protocol.gateways import is_local_address
+from yrnode.util.arp import announce_address
 from yrnode.util.threads import Lane
 from yrnode.util.timing import Backoff
 
@@ -36,6 +39,8 @@ SETTLE_S = 1.0
 """The extra wait for clients that have not yet received the announcement of the next holder."""
 AFTER_CUT_S = 15.0
 """The low priority lasts this long after a cut, so that two holders have received each other's advertisements."""
+ANNOUNCEMENT_PERIOD_S = 10.0
+"""The holder repeats its gratuitous ARP this often, for clients that another holder has attracted during a cut."""
 RELOAD_TIMEOUT_S = 30.0
 MIN_RETRY_DELAY_S = 0.5
 MAX_RETRY_DELAY_S = 10.0
@@ -77,6 +82,8 @@ class SharedAddress:
         self._demotion = _Update(_write_flag)
         self._demoted_until = -math.inf
         self._reload = _Update(_reload_files)
+        self._announcements = Lane()
+        self._announce_at = time.monotonic() + ANNOUNCEMENT_PERIOD_S
 
     def follow_router(self, snapshot: Snapshot, keepalived: Instance | None) -> None:
         """Let keepalived follow the state of the router and the list of nodes. Each reconcile calls this."""
@@ -89,11 +96,29 @@ class SharedAddress:
         may_hold = may_hold_address(list_routed_groups(snapshot), snapshot)
         if may_hold is not None:
             self._withdrawal.follow(snapshot.now, directory / WITHDRAWN_FILE, not may_hold)
-        if may_be_cut_off(snapshot):
+        is_cut_off = may_be_cut_off(snapshot)
+        if is_cut_off:
             self._demoted_until = snapshot.now + AFTER_CUT_S
+        elif has_outlived_replicas(snapshot):
+            # Otherwise this node would have the same priority as one that returns from a cut.
+            self._demoted_until = -math.inf
+        is_ready = view.state is ComponentState.READY
+        may_announce = is_ready and self._node_state.holds_router_address and not is_cut_off
+        self._repeat_announcement(snapshot.now, address[0] if address and may_announce else None)
         self._demotion.follow(snapshot.now, directory / CUT_OFF_FILE, snapshot.now < self._demoted_until)
-        if keepalived is not None and view.state is ComponentState.READY:
+        if keepalived is not None and is_ready:
             self._reload.follow(snapshot.now, view.spec, keepalived)
+
+    def _repeat_announcement(self, now: float, address: str | None) -> None:
+        """Announce the address once in each period. With None, the period begins again.
+
+        keepalived could do this, but would continue during a cut. If the cut ended just before an announcement,
+        this node would attract the connections of the other holder, and reset them.
+        """
+        if address is not None and now >= self._announce_at:
+            self._announcements.submit(_announce_if_held, address)
+        if address is None or now >= self._announce_at:
+            self._announce_at = now + ANNOUNCEMENT_PERIOD_S
 
     def _find_address(self) -> tuple[str, int] | None:
         view = self._node_state.components.get(KEEPALIVED)
@@ -112,6 +137,13 @@ class SharedAddress:
                 break
             await asyncio.sleep(POLL_PERIOD_S)
         await asyncio.sleep(SETTLE_S)
+
+
+def _announce_if_held(address: str) -> None:
+    # keepalived needs the same capability and interface, and reports their lack itself.
+    with contextlib.suppress(OSError):
+        if nic := find_interface(address):
+            announce_address(address, nic)
 
 
 def _write_flag(file: Path, is_set: bool) -> None:

@@ -34,13 +34,31 @@ def find_unserved_reason(routed: tuple[str, ...] | None, snapshot: Snapshot) -> 
 
 def may_be_cut_off(snapshot: Snapshot) -> bool:
     """Whether no other node answers. This one still takes the address, because it may be the last one that runs."""
-    own = {snapshot.node_name}
-    probed = {node for name in snapshot.router_layout.replicas for node in snapshot.group_layouts[name].nodes} - own
-    if probed:
-        return probed <= {f.node for f in snapshot.replica_failures if f.connection is Connection.NO_ANSWER}
+    if probed := _list_probed_nodes(snapshot):
+        return probed <= _list_silent_nodes(snapshot) and not has_outlived_replicas(snapshot)
     if snapshot.cluster_synced:
-        return snapshot.cluster.nodes.keys() <= own
+        return snapshot.cluster.nodes.keys() <= {snapshot.node_name}
     return set(snapshot.router_connections.values()) == {Connection.NO_ANSWER}
+
+
+def has_outlived_replicas(snapshot: Snapshot) -> bool:
+    """Whether all other nodes of the replicas are silent, and etcd shows that the fault is theirs.
+
+    Their leases have expired, while this node and a further one have kept theirs.
+    """
+    probed = _list_probed_nodes(snapshot)
+    present = snapshot.cluster.nodes.keys() - {snapshot.node_name}
+    are_lost = bool(probed) and probed <= _list_silent_nodes(snapshot) - present
+    return snapshot.cluster_synced and are_lost and bool(present)
+
+
+def _list_probed_nodes(snapshot: Snapshot) -> set[str]:
+    layouts = (snapshot.group_layouts[name] for name in snapshot.router_layout.replicas)
+    return {node for layout in layouts for node in layout.nodes} - {snapshot.node_name}
+
+
+def _list_silent_nodes(snapshot: Snapshot) -> set[str]:
+    return {failure.node for failure in snapshot.replica_failures if failure.connection is Connection.NO_ANSWER}
 
 
 def may_hold_address(routed: tuple[str, ...] | None, snapshot: Snapshot) -> bool | None:

@@ -73,7 +73,6 @@ global_defs {{
     vrrp_version 3
     vrrp_check_unicast_src
     vrrp_priority -20
-    vrrp_garp_master_refresh 10
     vrrp_higher_prio_send_advert true
     max_auto_priority -1
     script_user root
