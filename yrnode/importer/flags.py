@@ -31,7 +31,7 @@ class ParsedFlags(dict[str, FlagValue]):
     """The flags of a command by name, without `--`."""
 
     def __init__(self, words: Sequence[str], short_names: Mapping[str, str] | None = None) -> None:
-        """`short_names`: short flag → name, such as `-tp` → `--tensor-parallel-size`."""
+        """Parse the words. `short_names` maps short flags to long ones, such as `-tp` to `--tensor-parallel-size`."""
         super().__init__()
         self.leading: list[str] = []
         """Words before the first flag."""
