@@ -49,7 +49,7 @@ class HostMemoryClient:
     def mget_h2d_from_multi_buffers(
         self, keys: list[str], addresses: list[list[int]], sizes: list[list[int]]
     ) -> list[str]:
-        """Load the blocks, and return the keys of those that are missing."""
+        """Copy the blocks into the buffers, and return the keys of those that are missing or have another size."""
         missing = []
         values = self._values.get(keys)
         for key, value, block_addresses, block_sizes in zip(keys, values, addresses, sizes, strict=True):

@@ -36,7 +36,7 @@ class NoCpuBuild(UsageError):
 
 @dataclass(frozen=True)
 class CpuVllm:
-    """An installed vLLM. `has_sdk`: whether its Python has the client of the datasystem."""
+    """An installed vLLM. `has_sdk` is whether its Python has the client of the datasystem."""
 
     program: str
     python: str

@@ -39,7 +39,10 @@ def require_cpu(root: Path = Path("/")) -> None:
 
 
 def require_memory(weights_bytes: int, root: Path = Path("/")) -> None:
-    """Raise UsageError if the host or its container has too little. `weights_bytes`: of one replica, once loaded."""
+    """Raise UsageError if the host or its container has too little memory for two replicas.
+
+    `weights_bytes` is the size of one replica's weights, once loaded.
+    """
     needed = 2 * (_VLLM_BYTES + weights_bytes + KV_CACHE_BYTES) + EXTERNAL_CACHE_BYTES + _SERVICES_BYTES
     status = read_available_memory(False, root)
     if status is not None and status.free_bytes < needed:

@@ -55,7 +55,7 @@ def download_model(name: str, vllm: CpuVllm) -> Path:
 
 
 def measure_directory(directory: Path) -> int:
-    """Return the bytes that its files use. Another process may be writing them."""
+    """Return the disk space that the directory's files use, in bytes. Another process may be writing them."""
     statuses = map(find_status, walk_files(directory))
     return sum(status.st_blocks * 512 for status in statuses if status)
 

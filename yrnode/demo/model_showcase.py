@@ -57,7 +57,10 @@ def create_inventory_prompt(seed: int, question: str = "Repeat the first two lin
 def run_showcase(
     replicas: Sequence[DemoReplica], relay_url: str, count_resumed: Callable[[], int], output: TextIO
 ) -> ShowcaseJson:
-    """Print both parts, and return their results. `count_resumed`: reads how many streams the relay has resumed."""
+    """Show a cache hit and a stream that survives the death of its rank, and return both results.
+
+    `count_resumed` returns how many streams the relay has resumed.
+    """
     hit = _show_cache_hit(replicas, output)
     stream = _show_killed_stream(replicas, relay_url, count_resumed, output)
     return {"cache_hit": hit, "killed_stream": stream}

@@ -80,12 +80,12 @@ class DemoDaemon:
             )
 
     def get_last_line(self) -> str:
-        """Return the last line of its output, for an error message."""
+        """Return the last line of the daemon's output, for an error message."""
         lines = self.output.read_text(errors="replace").strip().splitlines()
         return lines[-1] if lines else "yrnode printed nothing"
 
     def wait(self, seconds: float) -> None:
-        """Wait until it has ended, and kill it after `seconds`."""
+        """Wait until the daemon has ended, and kill it after `seconds`."""
         try:
             self.process.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -138,7 +138,7 @@ class DemoStack:
         return next((d for d in self.daemons if d.process.poll() is not None), None)
 
     def stop(self) -> bool:
-        """Stop all daemons and their components. Return False if a daemon did not stop in order.
+        """Stop all daemons and their components, and return whether every daemon has exited with code 0.
 
         The first node runs etcd, so it stops last.
         """

@@ -47,7 +47,11 @@ def announce_deployment(run: DeployRun) -> None:
 
 
 def install_files(run: DeployRun) -> None:
-    """Copy the programs and files. Nothing starts yet."""
+    """Copy the programs and files to the hosts, and create the components' users. No daemon starts yet.
+
+    A running container gets its systemd unit if that is missing. A host with new users is checked again, and a
+    blocker there ends the deployment.
+    """
     hosts, plan = run.hosts, run.plan
 
     def install(node: DeployedNode) -> bool:

@@ -90,7 +90,10 @@ class ContainerTraffic:
         return any(result.needs_confirmation for result in results)
 
     def confirm_warning(self) -> None:
-        """Ask the operator whether to continue despite a warning. Raises CommandFailed if not."""
+        """Ask the operator whether to continue despite a warning, except with --yes.
+
+        Raises CommandFailed if the operator declines.
+        """
         if self._run.confirm:
             self._run.confirm(CONTINUE_QUESTION)
 

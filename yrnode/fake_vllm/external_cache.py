@@ -108,7 +108,7 @@ class ExternalCache:
         return len(blocks)
 
     def load(self, blocks: list[str]) -> int:
-        """Return how many of the first blocks were read, or LOAD_STUCK."""
+        """Read the blocks up to the first missing one, and return their count, or LOAD_STUCK without a connection."""
         if self.connection_lost:
             return LOAD_STUCK
         for start, keys in self._list_keys(blocks):

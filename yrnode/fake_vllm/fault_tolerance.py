@@ -153,7 +153,10 @@ class FaultTolerance:
         return members, (host, port)
 
     def _simulate_rebuild(self, duration_s: float) -> bool:
-        """Return whether it has succeeded."""
+        """Simulate the rebuild of the group, and return whether it has succeeded.
+
+        The file of `--fake-recovery-file` can make it hang or fail.
+        """
         time.sleep(duration_s)
         with contextlib.suppress(OSError):
             while (outcome := Path(self._options.fake_recovery_file).read_text().strip()) == "hang":

@@ -36,7 +36,7 @@ class PendingRequest:
     """Texts with a finish reason, or the exception that ends the request."""
 
     def end_wait(self) -> float:
-        """Return how long it has waited for this token."""
+        """Return how long the request has waited for this token, and begin the wait for the next one."""
         since, self.waiting_since = self.waiting_since, time.monotonic()
         return self.waiting_since - since
 

@@ -149,7 +149,7 @@ class MessagesReply(ReplyFormat):
 
 
 class ResponsesReply(ReplyFormat):
-    """The form of OpenAI's Responses API, with one item."""
+    """A response in the form of OpenAI's Responses API, with one item."""
 
     api = "/responses"
     id_prefix = "resp_"

@@ -123,7 +123,7 @@ class Scheduler:
         return {request_id: states[request_id] for request_id in request_ids if request_id in states}
 
     def end_transfer(self, request_id: str, is_copied: bool) -> None:
-        """Let a request go on. Without the copy, it computes its whole prompt."""
+        """Queue a request that has waited for its KV transfer. Unless `is_copied`, it computes its whole prompt."""
         for request in [request for request in self.deferred if request.id == request_id]:
             self.deferred.remove(request)
             request.is_transferred = is_copied

@@ -81,7 +81,7 @@ class ParsedFlags(dict[str, FlagValue]):
         return value if isinstance(value, str) else ""
 
     def pop_number(self, name: str, default: int | None = None) -> int | None:
-        """Remove a flag and return its value. `default` is for a missing flag; None for what is not a number."""
+        """Remove a flag and return its number. Return `default` if it is missing, and None if it is not a number."""
         return parse_number(self.pop(name)) if name in self else default
 
     def pop_words(self, name: str) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ _PATH_ADVICE = "each component runs in its own directory; use an absolute path"
 
 
 def make_absolute(path: str, process: StartedProcess) -> str:
-    """Return the path unchanged unless the script has changed to an absolute directory."""
+    """Resolve a relative path if the script has changed to an absolute directory. Other paths stay unchanged."""
     if process.directory.startswith("/") and is_known(process.directory + path) and path[:1] not in "/~":
         return os.path.normpath(os.path.join(process.directory, path))
     return path
@@ -47,6 +47,6 @@ def explain_relative_path(name: str, value: str, process: StartedProcess) -> str
 
 
 def _is_hub_name(path: str, process: StartedProcess) -> bool:
-    """Whether it has the form of `Qwen/Qwen3-8B`, and nothing indicates a folder of this name."""
+    """Whether the path has the form of `Qwen/Qwen3-8B`, and nothing indicates a folder of this name."""
     folder = os.path.join(os.path.dirname(process.origin.file), path)
     return path.count("/") == 1 and not path.endswith("/") and not process.directory and not os.path.isdir(folder)

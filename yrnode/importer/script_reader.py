@@ -37,7 +37,7 @@ class ScriptContents:
         return {server.port for server in self.servers} | {found.port for found in self.proxies}
 
     def list_processes_with_env(self) -> list[StartedProcess]:
-        """List those that get variables from the cluster file, unlike etcd and the workers."""
+        """List the processes that get variables from the cluster file: all but etcd and the workers."""
         proxies = [found.process for found in self.proxies]
         return [*(server.process for server in self.servers), *proxies, *self.services]
 

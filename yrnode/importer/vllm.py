@@ -109,7 +109,7 @@ def parse_serve_command(process: StartedProcess, notes: ImportNotes) -> ServeCom
 
 
 def parse_devices(env: Mapping[str, str]) -> tuple[int, ...]:
-    """Return no devices if they are not set or not known."""
+    """Return the numbers of the NPUs that the environment makes visible, or none if they are unset or unknown."""
     devices = [parse_number(device.strip()) for device in env.get(DEVICES, "").split(",")]
     return () if None in devices else tuple(device or 0 for device in devices)
 

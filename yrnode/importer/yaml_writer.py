@@ -30,7 +30,7 @@ _TEXT_SECTIONS = ("env", "args")
 
 
 def write_yaml(data: Mapping[str, Any], comments: Mapping[KeyPath, str]) -> str:
-    """Write `data`. `comments`: texts for the ends of lines, by key."""
+    """Return `data` as YAML text. `comments` has the comments for the ends of lines, by key path."""
     yaml = YAML(typ="rt")
     yaml.width = 1 << 20
     yaml.indent(mapping=2, sequence=4, offset=2)

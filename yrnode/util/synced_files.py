@@ -27,7 +27,7 @@ def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Sync the names of its entries, which the sync of a new or renamed file does not cover."""
+    """Write a directory's entries to disk, which the sync of a new or renamed file does not do."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -36,7 +36,7 @@ def sync_directory(path: Path) -> None:
 
 
 def create_directory(path: Path, mode: int = 0o777) -> None:
-    """Create it if it is missing. Missing parents get the default mode."""
+    """Create a directory if it is missing, and sync its parent. Missing parents get the default mode."""
     if not path.exists():
         create_directory(path.parent)
         path.mkdir(mode, exist_ok=True)

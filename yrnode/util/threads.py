@@ -24,7 +24,10 @@ _Call = tuple[Future[Any], Callable[[], Any]]
 
 
 class ThreadPool(ThreadPoolExecutor):
-    """A blocked call delays neither other calls nor the end of the process. asyncio requires the base class."""
+    """Runs calls in daemon threads, so that a blocked one delays neither other calls nor the end of the process.
+
+    asyncio requires the base class.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,7 +91,7 @@ class Lane:
         return future
 
     async def run(self, function: Callable[..., T], *args: Any) -> T:
-        """Return the result. The call continues if the caller is cancelled."""
+        """Call the function in a thread, and return its result. The call continues if the caller is cancelled."""
         future = self.submit(function, *args)
         await wait_until_done(future)
         return future.result()
@@ -127,7 +130,7 @@ def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T | None:
 
 
 def call_when_done(future: Future[Any], callback: Callable[[], object]) -> None:
-    """Call back on the running event loop, unless that is closed by then."""
+    """Call `callback` on the running event loop when the future is done, unless the loop is closed by then."""
     # Not at the top: the first process of a container uses this module too, and asyncio needs 6 MB.
     import asyncio
 

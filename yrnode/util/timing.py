@@ -37,7 +37,7 @@ class Backoff:
 
 
 async def run_with_timeout(work: Awaitable[T], timeout_s: float) -> T:
-    """Return the result of `work`, or raise asyncio.TimeoutError.
+    """Await `work` and return its result. After the timeout, cancel it and raise asyncio.TimeoutError.
 
     Unlike asyncio.wait_for before Python 3.12, it never loses a cancellation.
     """

@@ -75,7 +75,7 @@ def open_stage(path: str, lease_s: float) -> str:
 
 
 def announce_deployment(installation: str) -> None:
-    """Lock the installation's directory too, by which the daemon sees that a deployment is at work.
+    """Lock the installation's directory, so that the daemon can detect a running deployment.
 
     A node that `deploy` has drained stays stopped while that lock is held.
     """

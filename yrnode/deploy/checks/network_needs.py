@@ -1,4 +1,7 @@
-"""List the connections that a cluster needs between its hosts, and choose those to test. Pure."""
+"""List the connections that a cluster needs between its hosts, and choose those to test. Pure.
+
+The ports of each node come from `list_node_ports`. This module adds which nodes connect to them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ SAMPLE_PORT = 47113
 
 @dataclass(frozen=True)
 class PortNeed:
-    """Ports of the node `target` that the nodes `sources` use. `is_required`: the cluster fails without them."""
+    """Ports of the node `target` that the nodes `sources` use. If `is_required`, the cluster fails without them."""
 
     target: str
     ports: Sequence[int]

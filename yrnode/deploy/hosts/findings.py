@@ -94,7 +94,10 @@ def collect_facts(hosts: Mapping[str, Inspection]) -> dict[str, dict[str, str]]:
 
 
 def compare_facts(facts: Mapping[str, Mapping[str, str]]) -> list[Finding]:
-    """Return a blocker for each fact in which a node differs from the others. `facts` has them by node."""
+    """Return blockers for the facts in which a node differs from the others. `facts` has them by node.
+
+    Beyond `MAX_DIFFERENCES` for one node, the differences are only counted.
+    """
     shown = []
     for name, lines in group_pairs(find_odd_nodes(facts)).items():
         more = [f"{len(lines) - MAX_DIFFERENCES} more differences"] if lines[MAX_DIFFERENCES:] else []

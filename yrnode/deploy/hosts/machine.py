@@ -103,7 +103,10 @@ class StagedMachine:
 
     @property
     def checked_programs(self) -> dict[str, Path]:
-        """The program paths for the checks, which would otherwise find them only after the installation."""
+        """The paths of the copied programs and of `own_programs`, by name.
+
+        The host checks need them, because they run before the programs are installed.
+        """
         return self.programs | self.own_programs
 
     def _locate(self, name: str) -> Path:

@@ -113,7 +113,10 @@ def _advise_variables(group_sets: Sequence[GroupSet]) -> Iterator[str]:
 def _choose_cache(
     machines: Sequence[StagedMachine], write: Callable[..., str], notes: list[str], model: ModelDescription
 ) -> Draft:
-    """Leave out the cache if that removes a blocker, or if a check advises it. `write` takes the reason, or ""."""
+    """Return the draft, without the external cache if that removes a blocker or a check advises it.
+
+    `write` returns the file's text. It takes the reason for leaving the cache out, or an empty string to keep it.
+    """
     with_cache = _inspect_hosts(machines, write(""))
     blockers = _merge_blockers(machines, with_cache)
     without_cache = _inspect_hosts(machines, write("a trial")) if blockers else with_cache

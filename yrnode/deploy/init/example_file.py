@@ -41,7 +41,7 @@ def reject_misfits(example: Cluster, choices: Choices) -> None:
 
 
 def fill_example(text: str, nodes: Mapping[str, Mapping[str, str]], survey: Survey, choices: Choices) -> str:
-    """Return the example's text with the hosts and choices. `nodes`: those of the example, and the spares."""
+    """Return the example's text with the hosts and choices. `nodes` has the example's nodes and the spares."""
     example = parse_for_host(text)
     hosts = (nodes[name] for name in example.nodes)
     text = re.sub(

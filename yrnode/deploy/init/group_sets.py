@@ -12,7 +12,7 @@ from yrnode.deploy.on_host.survey import Survey
 
 @dataclass(frozen=True)
 class GroupSet:
-    """The equal groups that run one `vllm serve` line. `groups`: the hosts of each."""
+    """The equal groups that run one `vllm serve` line. `groups` has the hosts of each, by its name."""
 
     line: ServeLine
     shape: Shape

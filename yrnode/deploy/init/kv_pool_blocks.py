@@ -77,7 +77,10 @@ def _split_part(words: list[str]) -> tuple[list[str], list[PoolProgram]]:
 
 
 def _join_command(words: Sequence[str]) -> str:
-    """Quote the words as one command. Through `env`, a variable in front stays one although it is quoted."""
+    """Quote the words as one shell command, behind `env`.
+
+    Without `env`, the shell would take a quoted `NAME=value` at the beginning for the program.
+    """
     return shlex.join(("env", *repair_words(words)))
 
 

@@ -39,7 +39,7 @@ def list_placement_variables(process: StartedProcess, removed_values: Collection
 
 
 def is_helper_variable(process: StartedProcess, name: str) -> bool:
-    """Whether the block reads the variable itself, and vLLM probably does not."""
+    """Whether the pasted script reads the variable, and its name is not typical of those that vLLM reads."""
     return name in process.used_variables and not _ENGINE_VARIABLE.fullmatch(name)
 
 
@@ -90,7 +90,10 @@ def list_env_sources(scripts: Iterable[str], *commands: Mapping[str, str]) -> li
 
 
 def list_optional_paths(context: RunContext) -> set[Doubt]:
-    """List the tests for a file that only decide whether a search path gets it. There, a missing one is skipped."""
+    """List the tests for a file that only decide whether it is added to a search path.
+
+    Their result does not matter, because a missing entry of a search path is skipped.
+    """
     variables = context.state.variables
     optional = set()
     for doubt in {doubt for variable in variables.values() for doubt in variable.doubts}:

@@ -32,7 +32,7 @@ _COPY_VARIABLE = re.compile(r"DS_(H2D|D2H|HOST_ACL|DEVICE_ACL)_\w+")
 
 @dataclass(frozen=True)
 class Choices:
-    """The operator's flags. `receivers`: by kind, the file with its URL."""
+    """The operator's flags for `yrnode init`. `receivers` has, by kind of receiver, the file with its URL."""
 
     name: str
     model: str
@@ -225,7 +225,7 @@ def _recommend_flags(group_set: GroupSet, survey: Survey, model: str) -> dict[st
 
 
 def _choose_rank_port(line: ServeLine, shape: Shape) -> int | None:
-    """Keep the ranks off the router's port. None stands for the default."""
+    """Return a first port for the ranks that keeps them off the router's port, or None for the default."""
     if line.has_role:
         is_taken = line.port <= Router.model_fields["port"].default < line.port + shape.ranks
         return None if is_taken else line.port

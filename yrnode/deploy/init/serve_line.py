@@ -87,7 +87,7 @@ class ServeLine:
 
     @property
     def has_role(self) -> bool:
-        """Whether it is for prefill or decode alone."""
+        """Whether the line is for prefill or decode alone."""
         return self.role != "both"
 
     def count_rank_npus(self, tensor_parallel: int) -> int:

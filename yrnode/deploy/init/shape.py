@@ -17,7 +17,7 @@ WEIGHTS_SHARE = 0.75
 
 @dataclass(frozen=True)
 class Shape:
-    """How one replica is spread over hosts and NPUs. `ranks`, `npus`: on each of its `hosts`."""
+    """How one replica is spread over hosts and NPUs. `ranks` and `npus` are counts for each of its hosts."""
 
     hosts: int
     ranks: int
@@ -28,7 +28,7 @@ class Shape:
 
 
 def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
-    """Choose the shape of one group. `surveys`: those of the line's hosts, of which the smallest decides."""
+    """Choose the shape of one group, so that it fits the smallest of the surveyed hosts."""
     npus = len(line.devices) or min(survey.npus for survey in surveys)
     npu_bytes = min(survey.npu_bytes for survey in surveys)
     weights = max(survey.weights_bytes for survey in surveys)
@@ -75,7 +75,7 @@ def _estimate_tensor_size(line: ServeLine, needed: int, most: int) -> int:
 
 
 def _limit_npus(line: ServeLine, npus: int, width: int, data: int) -> int:
-    """Return how many NPUs of a host the replica may use. `width`: the NPUs of one rank."""
+    """Return how many NPUs of a host the replica may use, if each of its `data` ranks needs `width`."""
     if line.hosts_per_replica > 1:
         npus = min(npus, math.ceil(width * data / line.hosts_per_replica))
     if line.ranks_per_host:

@@ -49,7 +49,7 @@ class DatasystemRequest:
 
 @dataclass(frozen=True)
 class RankPython:
-    """The interpreter of the ranks. `glibc`: the minor version, such as 35."""
+    """The Python interpreter of the ranks. `glibc` is the minor version of its C library, such as 35."""
 
     path: str
     version: str

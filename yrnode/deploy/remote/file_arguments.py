@@ -138,7 +138,10 @@ class FileArguments:
             self.argv.insert(1, replace("."))
 
     def _locate_config(self, given: str) -> str:
-        """Return the cluster file's path at the far end. A copy would lack the files of its relative paths."""
+        """Return the cluster file's path where the command runs, and send a copy unless it is in `CONFIG_DIR`.
+
+        A file in that directory is used in place, because the relative paths in a copy would not resolve.
+        """
         path = os.path.abspath(given)
         return path if path.startswith(CONFIG_DIR) else self._send_file(given)
 

@@ -1,4 +1,7 @@
-"""Which files of a host a removal deletes, restores and keeps. Nothing here changes the host."""
+"""Which files of a host a removal deletes, restores and keeps. Nothing here changes the host.
+
+The directories and names that belong to yrnode are listed in `deploy/hosts/own_files.py`.
+"""
 
 from __future__ import annotations
 

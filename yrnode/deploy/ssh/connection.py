@@ -98,7 +98,10 @@ class AgentConnection:
         data: bytes = b"",
         on_line: Callable[[str], None] | None = None,
     ) -> Any:
-        """Call a function of the agent, or of a module that extends it. `data` is its last argument."""
+        """Call a function of the agent, or of a module that extends it, and return its result.
+
+        Unless `data` is empty, the function gets it as a further, last argument.
+        """
         if function.__module__ not in self._modules:
             self.call(agent.load, inspect.getsource(sys.modules[function.__module__]))
             self._modules.add(function.__module__)

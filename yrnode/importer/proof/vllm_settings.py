@@ -168,7 +168,7 @@ def _derive_defaults(flags: Settings) -> Settings:
 
 
 def _get_number(flags: Settings, name: str, default: int = 1) -> int:
-    """Return the default for a value that is not known, and for a size of 0 unless vLLM accepts it."""
+    """Return a flag's number. Return the default if it is unknown, or a 0 that vLLM does not accept."""
     value = flags.get(name, "")
     if not re.fullmatch(r"[0-9]{1,6}", value):
         return default

@@ -157,20 +157,20 @@ class RunContext:
         return frozenset(d for d, jump in self.state.assumptions.items() if jump in commands and d not in before)
 
     def end_skips(self, before: Mapping[Doubt, str], *commands: str) -> Doubts:
-        """Remove and return those doubts, at the line to which the commands would have jumped."""
+        """Remove and return the doubts of `list_skips`, at the line to which the commands would have jumped."""
         skips = self.list_skips(before, *commands)
         if skips:
             self.state.assumptions = {d: jump for d, jump in self.state.assumptions.items() if d not in skips}
         return skips
 
     def mark_background(self, first: int) -> None:
-        """Mark the last process, if it is at this position or later."""
+        """Mark the last process as running in the background, if its position is `first` or later."""
         processes = self.findings.processes
         if len(processes) > first:
             processes[-1] = processes[-1]._replace(process=replace(processes[-1].process, in_background=True))
 
     def run_shell(self, state: ShellState, run: Callable[[], ExitStatus]) -> ExitStatus:
-        """Run in another shell, which `exit` ends."""
+        """Call `run` in a child shell with this state, and return its status. An `exit` ends only that shell."""
         parent = self.state
         self.state = state
         try:
@@ -183,7 +183,7 @@ class RunContext:
         return ExitStatus(status.code, status.doubts | skipping) if skipping else status
 
     def capture(self, run: Callable[[], ExitStatus]) -> tuple[ExitStatus, str, Doubts]:
-        """Run, and return the status, the output and the doubts about it."""
+        """Call `run`, and return its status, its captured output and the doubts about that output."""
         start = len(self.findings.output)
         try:
             status = run()

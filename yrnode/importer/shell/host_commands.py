@@ -22,7 +22,10 @@ _SPECIAL_IN_QUOTES = re.compile(r'[\\"$`]')
 
 
 def record_host_command(context: RunContext, part: CommandPart) -> str:
-    """Return the variable that gets its output. Empty if it would have another output outside of its script."""
+    """Record a command substitution for the hosts to run, and return the variable that gets its output.
+
+    Return an empty string if the command would have another output outside of its script.
+    """
     command = _isolate_command(context, part)
     if not command:
         return ""
@@ -75,7 +78,7 @@ def _isolate_command(context: RunContext, part: CommandPart) -> str | None:
 
 
 def _reads_unset_variable(context: RunContext, code: str) -> bool:
-    """Whether it reads one that neither the script, the command itself nor yrnode provides."""
+    """Whether the code reads a variable that neither the script, the code itself nor yrnode provides."""
     names = {name: "" for name in re.findall(rf"\$\{{?({NAME})", code) if context.state.get(name).inherited}
     outside = names.keys() - filter_environment(names, engine=True)
     return any(not re.search(rf"\b{name}=|\b(for|read) [\w -]*\b{name}\b", code) for name in outside)

@@ -47,7 +47,7 @@ class StepBudget:
         self.require(time.process_time() < self._deadline, f"the scripts need more than {MAX_CPU_S:.0f} s of CPU")
 
     def spend_chars(self, count: int) -> None:
-        """Count a value of this length."""
+        """Check the length of a value against its limit, and charge the budget for it."""
         self.check_chars(count)
         self.spend(1 + count / _CHARS_PER_STEP)
 

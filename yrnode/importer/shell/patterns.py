@@ -28,7 +28,7 @@ def match_pattern(text: str, pattern: str, budget: StepBudget) -> bool:
 
 
 def remove_affix(text: str, operator: str, pattern: str, budget: StepBudget) -> str:
-    """Apply `#`, `##`, `%` or `%%`."""
+    """Remove a matching prefix or suffix, as bash's `#`, `##`, `%` and `%%` do."""
     cuts: Iterable[int] = range(len(text) + 1) if operator in ("#", "%%") else range(len(text), -1, -1)
     for cut in cuts:
         affix, rest = (text[:cut], text[cut:]) if operator[0] == "#" else (text[cut:], text[:cut])
@@ -38,7 +38,7 @@ def remove_affix(text: str, operator: str, pattern: str, budget: StepBudget) -> 
 
 
 def replace_pattern(text: str, operator: str, pattern: str, replacement: str, budget: StepBudget) -> str:
-    """Apply `/`, `//`, `/#` or `/%`."""
+    """Replace matches of the pattern, as bash's `/`, `//`, `/#` and `/%` do."""
     if operator in ("/#", "/%"):
         rest = remove_affix(text, operator[1] * 2, pattern, budget)
         if rest == text and not match_pattern("", pattern, budget):

@@ -12,7 +12,10 @@ from yrnode.injected.hooks import wrap_method
 
 
 class AsyncLoadGuard:
-    """Patches both faults in the scheduler's side of the store's connector, which is `pool`."""
+    """Keeps vLLM from freeing the blocks of an asynchronous load too early, twice or never.
+
+    It patches `pool`, the scheduler's side of the store's connector.
+    """
 
     def __init__(self, scheduler: Any, pool: Any) -> None:
         self._scheduler = scheduler

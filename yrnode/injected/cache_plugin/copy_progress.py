@@ -96,9 +96,9 @@ class CopyProgress:
 
 
 def combine_slots(slots: Sequence[ProgressSlot]) -> EngineCopies:
-    """Combine the progress of an engine's workers.
+    """Return when the copies of an engine's workers last advanced.
 
-    An engine needs all of them, so no progress counts that is later than the beginning of a batch that still runs.
+    The times are capped at the beginning of the oldest running batch, because one stuck worker blocks the engine.
     """
     running = [began_at for slot in slots for began_at in (slot.load_began_at, slot.save_began_at) if began_at]
     return EngineCopies(

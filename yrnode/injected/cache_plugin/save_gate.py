@@ -40,7 +40,7 @@ It is a plain tuple, which a worker without the plug-in can unpickle.
 
 
 class SaveGate:
-    """The gate as one worker uses it.
+    """Decides for one worker whether it may save KV blocks, which a failed load may have corrupted.
 
     `hides_failed_loads`: vLLM does not report a failed load to the scheduler. `suspects_all_loads`: some workers of
     the engine run on other nodes.

@@ -45,7 +45,7 @@ class SequenceChanges:
 
 @dataclass(frozen=True)
 class SequenceOutput:
-    """The parts of an engine's output for one sequence that an exchange reads."""
+    """The parts of an engine's output for one sequence that `Exchange.record_output` needs."""
 
     has_tokens: bool
     is_preempted: bool = False

@@ -21,7 +21,7 @@ _NOT_RESUMABLE = "the rank cannot resume a request with these parameters"
 
 
 class Replay:
-    """Resumes one request of a relay from its earlier steps, and records its new ones. Most have no earlier steps."""
+    """Records the steps of one relayed stream, and first replays its earlier steps if it is being resumed."""
 
     def __init__(
         self, engine: Any, journal: StreamJournal, describe_client_error: Callable[[Exception], str]

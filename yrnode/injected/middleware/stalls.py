@@ -28,7 +28,7 @@ class Obstacle(Enum):
 
     @property
     def may_be_work(self) -> bool:
-        """Whether another thread may be working for the request, which the scheduler cannot see."""
+        """Whether this is a wait for background work, whose progress the scheduler cannot see."""
         return self in (Obstacle.TRANSFER, Obstacle.LOAD, Obstacle.GRAMMAR)
 
 
