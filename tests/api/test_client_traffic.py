@@ -16,7 +16,7 @@ from yrnode.api.traffic import build_failed_requests, build_history, build_traff
 from yrnode.explain.status.client_traffic import ClientHistory, list_failed_requests
 from yrnode.model.traffic import FAILED_REQUESTS, NodeTraffic, RelayErrors
 from yrnode.policy.routing.recent_requests import SampledRequest
-from yrnode.relay.protocol.record import CANCELLED, LOST, REFUSED, REJECTED, AttemptRecord
+from yrnode.relay.protocol.request_record import CANCELLED, LOST, REFUSED, REJECTED, AttemptRecord
 from yrnode.store.codec import load_record
 from yrnode.telemetry.metrics import Metrics
 

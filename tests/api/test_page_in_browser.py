@@ -39,7 +39,7 @@ from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
 from yrnode.model.traffic import NodeTraffic
 from yrnode.policy.routing.recent_requests import SampledRequest
-from yrnode.relay.protocol.record import LOST, REFUSED, REJECTED, AttemptRecord
+from yrnode.relay.protocol.request_record import LOST, REFUSED, REJECTED, AttemptRecord
 
 pytestmark = [
     pytest.mark.long,

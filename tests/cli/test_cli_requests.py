@@ -13,7 +13,7 @@ from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from yrnode.cli import requests
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE
-from yrnode.relay.protocol.record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 

@@ -35,7 +35,7 @@ def wait(nodes, timeout_s=0.0, is_switch=True):
 def test_the_files_are_copied_before_the_outage():
     order = [phase.run for phase in phases.CHANGES]
     position = order.index(switch.wait_for_old_deployment)
-    assert order.index(steps.install_files) < position < order.index(steps.start_members)
+    assert order.index(steps.install_on_hosts) < position < order.index(steps.start_members)
 
 
 def test_it_waits_for_the_last_host(monkeypatch):

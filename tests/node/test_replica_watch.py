@@ -18,7 +18,7 @@ from yrnode.policy.routing.rejecting_replicas import MIN_PROOF, MIN_SUCCESSES, Q
 from yrnode.policy.routing.rejections import ADAPTERS, RANK_ERROR
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.protocol.error_kinds import ABORTED
-from yrnode.relay.protocol.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 BLUE, GREEN = "rank/blue/0", "rank/green/0"
 TOOLS = {"groups.green.args.enable-auto-tool-choice": True, "groups.green.args.tool-call-parser": "hermes"}

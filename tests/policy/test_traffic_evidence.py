@@ -10,7 +10,7 @@ from tests.support.simulated_replicas import Replica, SimulatedReplicas
 from yrnode.policy.revisions import traffic_evidence
 from yrnode.policy.revisions.traffic_evidence import GroupUpdate, RelayRecords
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, RunningRequests, SampledRequest
-from yrnode.relay.protocol.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 STARTED_AT = 1100.0
 TOOLS = {"enable-auto-tool-choice": True, "tool-call-parser": "hermes"}

@@ -36,8 +36,8 @@ from yrnode.relay import request_log
 from yrnode.relay.protocol import line_writer
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, append_lines, list_log_files
 from yrnode.relay.protocol.messages import NODE_HEADER
-from yrnode.relay.protocol.record import LOST, REFUSED, RequestRecord
 from yrnode.relay.protocol.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
+from yrnode.relay.protocol.request_record import LOST, REFUSED, RequestRecord
 
 RULES = create_rules({"blue": group("sk-key", model="tiny"), "green": group("sk-key", model="tiny")})
 KEY = bearer("sk-key")

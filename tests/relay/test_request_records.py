@@ -17,7 +17,7 @@ from yrnode.injected.middleware import switch
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, KEPT_S, RecentRequests, SampledRequest
 from yrnode.relay.guard import EntryGuard
 from yrnode.relay.protocol.error_kinds import ABORTED
-from yrnode.relay.protocol.record import COMPLETED, LOST, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, LOST, AttemptRecord, RequestRecord
 from yrnode.relay.protocol.sample import SAMPLE_SIZE, RecordSampler
 from yrnode.relay.request_trace import is_test_request, read_response_end
 

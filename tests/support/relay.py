@@ -22,7 +22,7 @@ from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
 from yrnode.programs.router.relay_health import exchange_state
 from yrnode.relay.protocol import messages
-from yrnode.relay.protocol.record import RequestRecord
+from yrnode.relay.protocol.request_record import RequestRecord
 from yrnode.store.codec import load_record
 
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from yrnode.relay.protocol.latencies import LatencyTotals
-from yrnode.relay.protocol.record import COMPLETED, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, RequestRecord
 
 
 def create_stream(**changes):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from yrnode.relay.client import UNAVOIDED_SHARE
 from yrnode.relay.preferences import leave_out_avoided
 from yrnode.relay.prompt_work import PromptWork
-from yrnode.relay.protocol.record import COMPLETED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, AttemptRecord, RequestRecord
 from yrnode.relay.rank_choice import CachedPrompt, Target, choose_rank
 from yrnode.relay.routes import RouteTable
 

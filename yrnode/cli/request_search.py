@@ -19,8 +19,8 @@ from pydantic import TypeAdapter, ValidationError
 from yrnode.model.request_summary import ClientUsage, LoggedRequest, RequestSummary
 from yrnode.process.paths import open_regular
 from yrnode.relay.protocol.access_log import list_log_files
-from yrnode.relay.protocol.record import CANCELLED, COMPLETED
 from yrnode.relay.protocol.request_id import shorten_id
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED
 
 MAX_LINE_BYTES = 1 << 20
 MIN_NODE_CLIENTS = 1000

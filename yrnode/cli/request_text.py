@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from yrnode.cli.table import format_bytes, format_latency, format_table
 from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
-from yrnode.relay.protocol.record import name_client
+from yrnode.relay.protocol.request_record import name_client
 
 _REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration", "id")
 _ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events")

@@ -40,7 +40,7 @@ CHECKS: tuple[Callable[[ConnectedHosts, CheckOptions], list[Finding]], ...] = (
 )
 CHANGES = (
     DeployPhase(steps.announce_deployment, "nothing was changed"),
-    DeployPhase(steps.install_files, "some files are copied; nothing was started or stopped"),
+    DeployPhase(steps.install_on_hosts, "some files are copied; nothing was started or stopped"),
     DeployPhase(wait_for_old_deployment, "the files are copied; nothing was started or stopped"),
     DeployPhase(steps.apply_to_stopped_cluster, "the cluster is still stopped; some nodes may have the new file"),
     DeployPhase(steps.start_members, "the nodes that have started keep running, and may wait for the others"),

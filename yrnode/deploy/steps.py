@@ -46,7 +46,7 @@ def announce_deployment(run: DeployRun) -> None:
     run_on_all(run.hosts.nodes, lease.announce_deployment)
 
 
-def install_files(run: DeployRun) -> None:
+def install_on_hosts(run: DeployRun) -> None:
     """Copy the programs and files to the hosts, and create the components' users. No daemon starts yet.
 
     A running container gets its systemd unit if that is missing. A host with new users is checked again, and a

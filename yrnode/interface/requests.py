@@ -2,7 +2,7 @@
 
 from yrnode.interface.doc import Doc
 from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
-from yrnode.relay.protocol.record import CANCELLED, COMPLETED, LOST, REFUSED, REJECTED
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, REFUSED, REJECTED
 
 _OUTCOME = Doc(
     "how it has ended. A rank rejects it, the relay refuses it, the service loses it, and the client cancels it",

@@ -22,7 +22,7 @@ from yrnode.relay.keep_alive import KeepAlive
 from yrnode.relay.permits import Permits
 from yrnode.relay.protocol.latencies import LatencyTotals
 from yrnode.relay.protocol.messages import NO_ROUTER, NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
-from yrnode.relay.protocol.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
 from yrnode.relay.protocol.sample import RecordSampler
 from yrnode.relay.protocol.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.protocol.tls import RenewableContext

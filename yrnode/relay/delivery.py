@@ -30,7 +30,7 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.failure_cause import ClusterHealth, FailureCause, find_failure_cause
 from yrnode.relay.permits import Permit
 from yrnode.relay.protocol.outcome import TIMEOUTS, AttemptOutcome
-from yrnode.relay.protocol.record import CANCELLED, LOST, REFUSED, REJECTED
+from yrnode.relay.protocol.request_record import CANCELLED, LOST, REFUSED, REJECTED
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank

@@ -13,7 +13,7 @@ from yrnode.relay.cors import answer_preflight, is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.messages import NO_ROUTER
 from yrnode.relay.protocol.outcome import AttemptOutcome
-from yrnode.relay.protocol.record import LOST, REFUSED
+from yrnode.relay.protocol.request_record import LOST, REFUSED
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_trace import classify_status, is_test_request

@@ -12,7 +12,7 @@ import os
 import zlib
 from dataclasses import dataclass
 
-from yrnode.relay.protocol.record import AttemptRecord
+from yrnode.relay.protocol.request_record import AttemptRecord
 
 MEMORY_S = 15.0
 """The time constant with which a prompt's weight decays, because it delays other requests only for a while."""

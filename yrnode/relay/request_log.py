@@ -14,8 +14,8 @@ from pydantic_core import to_json
 from yrnode.relay.protocol.access_log import append_lines
 from yrnode.relay.protocol.line_writer import LineWriter, open_output
 from yrnode.relay.protocol.messages import AccessLogSettings, DroppedLines
-from yrnode.relay.protocol.record import AttemptRecord, RequestRecord
 from yrnode.relay.protocol.request_id import shorten_id
+from yrnode.relay.protocol.request_record import AttemptRecord, RequestRecord
 
 BURST_LINES = 2048
 """How many lines with one error code are logged at once. An outage ends all waiting requests together."""

@@ -12,8 +12,8 @@ from http import HTTPStatus
 
 from aiohttp import web
 
-from yrnode.relay.protocol.record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
 from yrnode.relay.protocol.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
 
 MAX_ATTEMPTS = 16
 """The most attempts that a record keeps: the first and the last ones. An outage may cause hundreds."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.relay.protocol.messages import RunningReport
 from yrnode.relay.protocol.outcome import AttemptOutcome
-from yrnode.relay.protocol.record import CANCELLED, REJECTED, RequestRecord
+from yrnode.relay.protocol.request_record import CANCELLED, REJECTED, RequestRecord
 from yrnode.relay.protocol.sample import RecordSampler
 
 if TYPE_CHECKING:

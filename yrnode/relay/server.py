@@ -31,8 +31,8 @@ from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.protocol.messages import MAX_MESSAGE_BYTES, RelaySettings
-from yrnode.relay.protocol.record import LOST
 from yrnode.relay.protocol.request_id import ID_HEADER
+from yrnode.relay.protocol.request_record import LOST
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.request_trace import get_trace, is_test_request
 

@@ -17,7 +17,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.headers import build_request_headers
 from yrnode.relay.prompt_work import RankInflows
 from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
-from yrnode.relay.protocol.record import AttemptRecord
+from yrnode.relay.protocol.request_record import AttemptRecord
 from yrnode.relay.rank_choice import Target
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)

@@ -57,7 +57,7 @@ def create_machine(number, with_cache=(), without_cache=(), *, config=None, rele
         target="",
         stage="/stage",
         container=None,
-        checked_programs={},
+        programs_for_checks={},
         supplies=Supplies(Bundles(None, {})),
         connection=connection,
         call=call,

@@ -102,7 +102,7 @@ class StagedMachine:
         return {name: self._locate(name) for name in self.homes if name != YRNODE}
 
     @property
-    def checked_programs(self) -> dict[str, Path]:
+    def programs_for_checks(self) -> dict[str, Path]:
         """The paths of the copied programs and of `own_programs`, by name.
 
         The host checks need them, because they run before the programs are installed.

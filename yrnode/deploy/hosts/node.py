@@ -146,7 +146,7 @@ class DeployedNode:
             text,
             self.name,
             staged,
-            machine.checked_programs,
+            machine.programs_for_checks,
             is_in_image,
             is_quick,
             is_trial=is_trial,
@@ -159,7 +159,10 @@ class DeployedNode:
         if machine.container and machine.container.moves:
             is_beside = bool(self.container.found.active or self.container.found.replaced)
             request = replace(
-                request, programs=machine.checked_programs, is_beside_daemon=is_beside, driver=machine.read_driver()
+                request,
+                programs=machine.programs_for_checks,
+                is_beside_daemon=is_beside,
+                driver=machine.read_driver(),
             )
         self.inspection = machine.call(inspect_node, request)
         self.inspection.findings.extend(self._check_mounts())

@@ -227,7 +227,7 @@ def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, In
             text,
             machine.name,
             {},
-            machine.checked_programs,
+            machine.programs_for_checks,
             bool(machine.container),
             is_quick=True,
             is_draft=True,

@@ -91,7 +91,7 @@ class FileArguments:
             self._replace_positional()
         config = config or default_config
         if config:
-            self.argv.insert(1, f"--config={self._locate_config(config)}")
+            self.argv.insert(1, f"--config={self._locate_or_send_config(config)}")
 
     @property
     def directory(self) -> str:
@@ -131,13 +131,13 @@ class FileArguments:
         verb = self.argv[0]
         at = _find_positional(self.argv)
         others = {"apply": self._send_file, "collect": self._expect_archive, "files": self._expect_directory}
-        replace = others.get(verb, self._locate_config)
+        replace = others.get(verb, self._locate_or_send_config)
         if at:
             self.argv[at] = replace(self.argv[at])
         elif verb == "collect":
             self.argv.insert(1, replace("."))
 
-    def _locate_config(self, given: str) -> str:
+    def _locate_or_send_config(self, given: str) -> str:
         """Return the cluster file's path where the command runs, and send a copy unless it is in `CONFIG_DIR`.
 
         A file in that directory is used in place, because the relative paths in a copy would not resolve.

@@ -12,7 +12,7 @@ from yrnode.model.traffic import ClientTraffic, FailedRequest, Flow, NodeTraffic
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.protocol.latencies import LatencyHistogram, LatencyReport
 from yrnode.relay.protocol.messages import RelayReport
-from yrnode.relay.protocol.record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, RequestRecord
 
 
 @dataclass

@@ -21,7 +21,7 @@ from yrnode.policy.components.routers import get_entrance
 from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.protocol.messages import AccessLogSettings, RelayClusterState, RelayLimit, RelayReport
-from yrnode.relay.protocol.record import RequestRecord
+from yrnode.relay.protocol.request_record import RequestRecord
 from yrnode.relay.protocol.sample import RecordSample
 from yrnode.relay.protocol.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec

@@ -26,7 +26,7 @@ from yrnode.policy.routing.rejections import (
     list_rejections,
 )
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
-from yrnode.relay.protocol.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 CONTEXT_LIMIT = "max-model-len"
 LIMITS = (CONTEXT_LIMIT, "max-logprobs", "limit-mm-per-prompt")

@@ -10,7 +10,7 @@ from functools import cached_property
 from operator import attrgetter
 
 from yrnode.model.grouping import group_pairs
-from yrnode.relay.protocol.record import COMPLETED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, AttemptRecord, RequestRecord
 
 MARGIN = 1.25
 """A request may have so much more work than its partner."""

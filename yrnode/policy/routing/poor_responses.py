@@ -17,7 +17,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding, get_generation
 from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, MIN_SPAN_S, SampledRequest, thin_out
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
-from yrnode.relay.protocol.record import RequestRecord
+from yrnode.relay.protocol.request_record import RequestRecord
 
 RECORDS_PER_ROUND = 8
 """The records taken from each rank in a round, so that those kept span enough time at any rate."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TypeVar
 
-from yrnode.relay.protocol.record import AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import AttemptRecord, RequestRecord
 
 KEPT_S = 3600.0
 EVIDENCE_S = 600.0

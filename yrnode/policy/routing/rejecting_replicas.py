@@ -21,7 +21,7 @@ from yrnode.policy.routing.rejections import (
     list_rejections,
 )
 from yrnode.relay.protocol.error_kinds import ABORTED
-from yrnode.relay.protocol.record import COMPLETED
+from yrnode.relay.protocol.request_record import COMPLETED
 
 MIN_PROOF = 5
 """How many different requests are proof."""

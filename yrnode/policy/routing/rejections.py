@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.protocol.error_kinds import ERROR_KINDS, MEDIA_DOWNLOAD, UNKNOWN_PATH
 from yrnode.relay.protocol.outcome import AttemptOutcome
-from yrnode.relay.protocol.record import COMPLETED, AttemptRecord
+from yrnode.relay.protocol.request_record import COMPLETED, AttemptRecord
 
 MIN_LEAD = 4
 """An error may hit every replica by chance. So a faulty one must have it this many times as often as another."""

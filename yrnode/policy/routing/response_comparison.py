@@ -22,7 +22,7 @@ from statistics import mean, median
 from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
 from yrnode.policy.routing import like_requests
 from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
-from yrnode.relay.protocol.record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, RequestRecord
 from yrnode.relay.protocol.saturation import SMALL_BATCH
 
 CLEAR_ODDS = 100_000

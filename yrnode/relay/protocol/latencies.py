@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal, TypedDict
 
 from yrnode.relay.protocol.paths import INFERENCE_PATHS, may_reach_engine
-from yrnode.relay.protocol.record import COMPLETED, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, RequestRecord
 
 BOUNDS_S = (
     *(0.001, 0.005, 0.01, 0.02, 0.04, 0.06, 0.08, 0.1, 0.25, 0.5, 0.75),

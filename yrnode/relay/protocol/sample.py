@@ -8,7 +8,7 @@ from typing import Any, TypedDict
 
 from pydantic_core import to_jsonable_python
 
-from yrnode.relay.protocol.record import RequestRecord
+from yrnode.relay.protocol.request_record import RequestRecord
 
 SAMPLE_SIZE = 32
 _RANDOM = random.SystemRandom()
