@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from bench.week.evaluation import NOTIFY_S
 from bench.week.record import Step
 from bench.week.site import Site
 
@@ -59,6 +61,8 @@ def roll_out_broken_change(site: Site, step: Step) -> None:
 
 
 def replace_daemons(site: Site, step: Step) -> None:
+    # No node witnesses the headline in this step, so the previous step's last message must be due before it.
+    time.sleep(NOTIFY_S)
     step.away = tuple(site.powered)
     with _keeping_processes(site, step, ""):
         for node in site.powered:
