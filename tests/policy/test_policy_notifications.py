@@ -10,6 +10,7 @@ import pytest
 from tests.policy.incident_snapshots import NO_ETCD, add_health, add_problem, cluster, fault, lose, starting
 from tests.policy.snapshots import record
 from tests.policy.test_policy_replicas import fail_probes
+from yrnode.explain.incidents import situation
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import SituationWatch, read_situation, update_watch
 from yrnode.model.cause import Cause, Reason
@@ -26,6 +27,7 @@ from yrnode.model.notification import (
     Situation,
 )
 from yrnode.model.snapshot import Connection
+from yrnode.model.traffic_check import TrafficCheckOptions
 from yrnode.policy.cluster import notifications as policy
 
 SENDERS = ("a", "b", "c", "d", "e")
@@ -256,3 +258,10 @@ def test_the_same_problem_on_hundreds_of_nodes_is_four_messages():
 
 def test_a_failed_notification_causes_no_further_one():
     assert list_messages([(add_problem(SERVES, Reason.NOTIFY_FAILED), 20)]) == []
+
+
+def test_the_traffic_check_between_two_targets_of_a_rollout_is_not_its_end(monkeypatch):
+    monkeypatch.setattr(situation, "_is_between_targets", lambda _: True)
+    check_s = int(TrafficCheckOptions().timeout_s) + 5
+    assert list_messages([(RESTARTS, 20), (SERVES, check_s), (RESTARTS, 20)]) == [(5, DOWN)]
+    assert [message for _, message in list_messages([(RESTARTS, 20), (SERVES, 2 * check_s)])] == [DOWN, ALL_CLEAR]

@@ -13,6 +13,7 @@ from yrnode.explain.incidents.parts import Condition
 from yrnode.model.cause import Reason
 from yrnode.model.notification import ALL_CLEAR, DeliveryLog, Situation
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.traffic_check import TrafficCheckOptions
 from yrnode.policy.revisions.report import list_target_statuses
 
 SETTLE_S = 5.0
@@ -25,8 +26,8 @@ DAEMON_START_S = 60.0
 """A new daemon may lack etcd and the other nodes for this long, as after a reboot of all machines."""
 MAX_PLACES = 3
 """If more nodes need the same action, a further one is no change."""
-ROLLOUT_GAP_S = 30.0
-"""A rollout begins its next target within this time, so the full strength in between is not its end."""
+ROLLOUT_GAP_S = TrafficCheckOptions.timeout_s + 30.0
+"""A rollout checks the traffic and begins its next target within this time, so serving in between is not its end."""
 NODE_ABSENT = "node-absent"
 _ABSENCES = (Reason.DAEMON_ABSENT, Reason.NODE_LOST)
 _START_CONDITIONS = {Condition.STARTING, Condition.UNKNOWN}
