@@ -105,6 +105,12 @@ def list_missed_targets(week: Week) -> Iterator[str]:
     yield from _list_missed_notifications(week)
 
 
+def _is_between_targets(change: Headline, step: Step, headlines: Sequence[Headline]) -> bool:
+    """Whether all replicas serve only until the rollout restarts the next one. No message is due for that."""
+    later = (headline.state for headline in headlines if change.at < headline.at < step.ended_at)
+    return step.has_rollout and change.state == "serving" and any(state != "serving" for state in later)
+
+
 def _list_missed_notifications(week: Week) -> Iterator[str]:
     def locate(at: float) -> Step:
         return next((step for step in reversed(week.steps) if step.began_at <= at), week.steps[0])
@@ -112,7 +118,7 @@ def _list_missed_notifications(week: Week) -> Iterator[str]:
     yield from (f"notification: {violation}" for violation in week.violations)
     for kind, messages in week.messages.items():
         for change, delay_s in measure_delays(week.headlines, messages):
-            if delay_s > NOTIFY_S:
+            if delay_s > NOTIFY_S and not _is_between_targets(change, locate(change.at), week.headlines):
                 yield f"{locate(change.at).name}: {kind} got {change.state} after {delay_s:.0f} s"
         for message, copies in count_copies(messages):
             if copies > (MAX_COPIES if locate(message.at).has_partition else 1):

@@ -31,12 +31,14 @@ def _keeping_processes(site: Site, step: Step, component: str) -> Iterator[None]
 
 
 def change_flag(site: Site, step: Step) -> None:
+    step.has_rollout = True
     _set_flags(site, {"max-num-seqs": site.settings["groups"]["blue"]["args"]["max-num-seqs"] + 16})
     with _keeping_processes(site, step, "worker"):
         site.apply("n2")
 
 
 def change_model_and_return(site: Site, step: Step) -> None:
+    step.has_rollout = True
     with _keeping_processes(site, step, "worker"):
         for model in ("second-weights", "first-weights"):
             _set_in_groups(site, model=model)

@@ -54,6 +54,7 @@ class Step:
     excused_s: float = 0.0
     away: tuple[str, ...] = ()
     has_partition: bool = False
+    has_rollout: bool = False
     dead_ports: tuple[int, ...] = ()
     """The client's connections to the relay that this step has killed or powered off."""
     refuses_connections: bool = False

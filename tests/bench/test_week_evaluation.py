@@ -114,6 +114,19 @@ def test_each_lasting_change_needs_one_message_in_time(messages, has_partition, 
     assert list_missed(week) == missed
 
 
+@pytest.mark.parametrize(
+    ("has_rollout", "last_message_at", "missed"),
+    [(True, 155, []), (True, 170, ["serving after 20 s"]), (False, 155, ["serving after 35 s"])],
+)
+def test_no_message_is_due_between_the_targets_of_a_rollout(has_rollout, last_message_at, missed):
+    week = create_week()
+    week.steps[1].has_rollout = has_rollout
+    changes = ((104, "reduced"), (120, "serving"), (140, "reduced"), (150, "serving"))
+    week.headlines = [Headline(*change) for change in changes]
+    week.messages = {"slack": [Headline(110, "reduced"), Headline(last_message_at, "serving")]}
+    assert [text.partition(" got ")[2] for text in list_missed(week)] == missed
+
+
 def test_the_report_has_a_row_for_each_step_and_names_what_is_missed():
     week = create_week((110, 114))
     week.steps[0].problems.append("worker was restarted")

@@ -50,7 +50,7 @@ def test_the_life_of_a_copy(site, installed, tmp_path):
     assert_only_in_use(host, COPY)
 
     pids = host.pids()
-    site.program = copy_as_version(installed, "0.5.99", tmp_path)
+    site.program = copy_as_version(installed, "0.99.0", tmp_path)
     assert "npu1: upgraded" in site.deploy(leave_out_datasystem(tmp_path))
     assert [name for name, pid in host.pids().items() if pid != pids[name] and name != "router"] == []
     assert_only_in_use(host, COPY)

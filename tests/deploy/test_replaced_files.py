@@ -15,7 +15,7 @@ RENEW = """mkdir -p /srv/tls; cd /srv/tls
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=entry -days 90 -keyout k -out c 2>log
 mv k entry.key; mv c entry.crt; cat entry.crt"""
 FILES = """cd /opt; echo export VLLM_API_KEY=old-secret >key.sh; chmod 600 key.sh
-echo 1 >1.jinja; echo 2 >2.jinja; ln -s 1.jinja chat.jinja; echo {} >mooncake.json"""
+echo 1 >1.jinja; echo 2 >2.jinja; ln -s 1.jinja chat.jinja; echo {} >mooncake.json; echo {} >experts.json"""
 LINE = (
     f"vllm serve {MODEL} -tp 1 --chat-template /opt/chat.jinja "
     "--ssl-certfile /srv/tls/entry.crt --ssl-keyfile /srv/tls/entry.key"
@@ -50,9 +50,11 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     options = (f"--container-option={option}" for option in (*LIMITS, "--device=/dev/davinci0"))
     output = site.run("init", "--hosts=npu1", f"--image={IMAGE}", *options, "--", LINE)
     assert "to fix first" not in output
-    site.change({"env_from": ["/opt/key.sh"], "env": {"MOONCAKE_CONFIG_PATH": "/opt/mooncake.json"}})
+    env = {"MOONCAKE_CONFIG_PATH": "/opt/mooncake.json", "EXPERT_MAP": "/opt/experts.json"}
+    site.change({"env_from": ["/opt/key.sh"], "env": env})
     output += site.deploy()
-    assert re.findall(r"(\S+), which exists on the host but not in the container", output) == ["/opt/mooncake.json"]
+    assert re.findall(r"(\S+), which exists on the host but not in the container", output) == ["/opt/experts.json"]
+    assert host.sh("podman exec yrnode cat /opt/mooncake.json") == "{}"
     assert "npu-smi" not in output
     assert ask_with_both_keys(site, first) == (200, 401)
 
