@@ -72,9 +72,15 @@ class Tab:
         """Wait until the expression is true. It may raise while the page is loading."""
 
         async def is_true() -> bool:
-            with contextlib.suppress(AssertionError):
+            try:
                 return await self.run(f"!!({script})")
-            return False
+            except AssertionError:
+                return False
+            except RuntimeError as e:
+                # A navigation has replaced the page during the call.
+                if "Inspected target navigated" not in str(e):
+                    raise
+                return False
 
         await until(is_true, seconds, lambda: script)
 
