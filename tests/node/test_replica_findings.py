@@ -113,6 +113,7 @@ def test_a_lost_replica_is_one_incident_with_its_requests(nodes):
         (incident,) = json.loads(node.get("/incidents")[1])
         assert (incident["name"], incident["state"], incident["includes"]) == (opened["name"], "closed", ["green/2"])
         report = json.loads(node.get("/availability")[1])
+        print(*report["intervals"], sep="\n")
         (interval,) = [i for i in report["intervals"] if i["state"] != "serving" and not i["planned"]]
         apart = datetime.fromisoformat(interval["since"]) - datetime.fromisoformat(incident["began_at"])
         assert (interval["cause"]["incident"], abs(apart.total_seconds()) < 5) == (opened["name"], True)

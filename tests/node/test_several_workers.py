@@ -27,7 +27,7 @@ from yrnode.programs.datasystem import kv_benchmark
 from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark
 from yrnode.programs.datasystem.worker_kv import HELPER
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
+pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.usefixtures("quick_commands")]
 DEAD_TIMEOUT_S = 20
 WITHOUT_PORT = ("headless", "split", "ray")
 """The groups on n0 and n1. None has a port on n1."""
