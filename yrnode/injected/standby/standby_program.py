@@ -47,7 +47,9 @@ OOM_SCORE = Path("/proc/self/oom_score_adj")
 
 def import_vllm(module: str) -> None:
     if not module.startswith("vllm."):
-        importlib.import_module(module)
+        # The fake vLLM is a package, of which `python -m` runs `__main__`.
+        if hasattr(importlib.import_module(module), "__path__"):
+            importlib.import_module(f"{module}.__main__")
         return
     # This imports all commands, loads the plug-ins and builds the parser, in vLLM's own order.
     sys.argv = ["vllm", "--version"]
@@ -211,7 +213,8 @@ def main() -> None:
         os.dup2(null.fileno(), 0)
         wait_for_start(listener, module, script)
     if not script:
-        sys.modules.pop(module)
+        package_main = f"{module}.__main__"
+        sys.modules.pop(package_main if package_main in sys.modules else module)
     if not has_chosen_method and (code := start_templates(template_source)):
         exec(code, {})  # noqa: S102  what multiprocessing passes to `python -c`
     # Both replace the module `__main__`, which multiprocessing imports in each process that it spawns.
