@@ -22,7 +22,10 @@ _QUERY = Query(Path(preflight.__path__[0], "packages_query.py"), "get_package_ve
 
 
 def must_leave_out(spec: ComponentSpec) -> bool | None:
-    """Return None if that depends on a version that is not known. May run the router's program."""
+    """Return whether the router must start without the flag, or None if its version is not known.
+
+    This may run the router's program.
+    """
     if not spec.is_gateway or _FLAG not in spec.arguments:
         return False
     return is_at_least(_read_version(spec), UNUSABLE_SINCE)

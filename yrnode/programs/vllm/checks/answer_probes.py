@@ -43,7 +43,7 @@ _FILLER = "Nothing in this sentence has to be kept in mind. "
 class AnswerProbe:
     """A prompt whose correct response is known.
 
-    `expected`: how the text continues, or a word that the answer to a chat contains.
+    `expected`: how the text continues, or a word that the response to a chat contains.
     """
 
     prompt: str

@@ -35,7 +35,7 @@ _MAX_FILE_BYTES = 1 << 20
 
 
 def read_pool_files(paths: Iterable[str]) -> dict[str, PoolFile]:
-    """Return by path those that can be read."""
+    """Read a pool's files, and return them by path. One that cannot be read is left out."""
     files = {}
     for path in filter(os.path.isabs, paths):
         try:
