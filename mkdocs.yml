@@ -11,6 +11,25 @@ exclude_docs: |
   __pycache__
   site/search.js
 validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn}
+plugins:
+  - search
+  - redirects:
+      # Pages of earlier releases that are now part of another page.
+      redirect_maps:
+        explanation/how-it-works.md: explanation/restarts.md
+        guides/containers.md: guides/install.md
+        guides/machine-died.md: guides/nodes.md
+        guides/new-image.md: guides/changing.md
+        guides/recovery.md: guides/slow.md
+        guides/replicas.md: guides/changing.md
+        guides/uninstall.md: guides/deploy.md
+        reference/blockers.md: reference/checks.md
+        reference/connectors.md: reference/ranks.md
+        reference/init.md: reference/deploy.md
+        reference/limits.md: reference/hosts.md
+        reference/test-requests.md: reference/checks.md
+        tutorials/several-machines.md: guides/deploy.md
+        tutorials/several-machines.zh.md: guides/deploy.zh.md
 nav:
   - index.md
   - Tutorials:
@@ -18,17 +37,12 @@ nav:
       - tutorials/real-model.md
       - tutorials/trial.md
       - tutorials/first-machine.md
-      - tutorials/several-machines.md
   - How-to guides:
       - guides/deploy.md
       - guides/install.md
-      - guides/containers.md
       - guides/certificates.md
       - guides/migrating.md
-      - guides/uninstall.md
       - guides/changing.md
-      - guides/new-image.md
-      - guides/replicas.md
       - guides/routers.md
       - guides/cache.md
       - guides/prefill-decode.md
@@ -36,20 +50,16 @@ nav:
       - guides/etcd.md
       - guides/upgrading.md
       - guides/nodes.md
-      - guides/machine-died.md
       - guides/slow.md
       - guides/notifications.md
-      - guides/recovery.md
       - guides/clients.md
       - runbook.md
   - Reference:
       - reference/commands.md
       - reference/cluster-file.md
-      - reference/init.md
       - reference/import.md
       - reference/deploy.md
       - reference/operations.md
-      - reference/connectors.md
       - reference/ranks.md
       - reference/hosts.md
       - reference/status.md
@@ -59,16 +69,12 @@ nav:
       - reference/metrics.md
       - reference/api.md
       - reference/checks.md
-      - reference/test-requests.md
-      - reference/blockers.md
       - reference/failures.md
-      - reference/limits.md
       - reference/routers.md
       - reference/glossary.md
       - reference/deprecated.md
       - not-verified.md
   - Explanation:
-      - explanation/how-it-works.md
       - explanation/restarts.md
       - explanation/relay.md
       - explanation/security.md
@@ -78,7 +84,6 @@ nav:
       - tutorials/real-model.zh.md
       - tutorials/trial.zh.md
       - tutorials/first-machine.zh.md
-      - tutorials/several-machines.zh.md
       - guides/deploy.zh.md
       - guides/migrating.zh.md
       - guides/cache.zh.md

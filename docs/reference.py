@@ -202,7 +202,7 @@ def format_labels() -> str:
             "of a recovery, in order: `detected`, "
             + ", ".join(f"`{phase}`" for phase in restart_timing.GROUP_PHASES),
         ),
-        ("start_phase", f"{_list_values(StartPhase)}: see [faster starts](../guides/recovery.md)"),
+        ("start_phase", f"{_list_values(StartPhase)}: see [faster starts](../guides/slow.md#reduce-startup-time)"),
         ("kind", "of an incident or problem: its [reason](events.md#reasons); of leftovers: as in `yrnode clean`"),
     )
     return format_table(("label", "values"), ((f"`{name}`", text) for name, text in rows))

@@ -88,7 +88,7 @@ spec:
             timeoutSeconds: 3
             failureThreshold: 2
           # No livenessProbe: it would restart the container with its running engines. The first process already
-          # restarts a yrnode that has crashed or hangs. See docs/guides/containers.md.
+          # restarts a yrnode that has crashed or hangs. See docs/guides/install.md.
           volumeMounts:
             - {name: cluster, mountPath: /etc/yrnode, readOnly: true}
             - {name: certs, mountPath: /etc/yrnode-tls/certs, readOnly: true}

@@ -21,38 +21,39 @@ SCENARIOS = {
     "guides/changing.md": (
         "node/revisions/test_apply_and_rollout.py::test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns",
         "node/revisions/test_traffic_rollouts.py::test_dropped_tool_flags_are_rolled_back_unless_that_is_intended",
+        "deploy/test_image.py::test_one_host_returns_from_a_broken_image_and_takes_a_good_one",
+        "node/revisions/test_layout_changes.py::test_nodes_are_added_and_removed",
+        "node/test_router_replicas.py::test_vllm_router_loses_no_request_while_the_groups_restart_in_turn",
     ),
     "guides/clients.md": (
         "relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon",
         "relay/test_router_breaker.py::test_bad_requests_get_their_errors_and_restart_nothing",
         "relay/test_apis.py::test_the_packages_lose_no_stream_with_a_key_and_tls",
     ),
-    "guides/containers.md": ("node/container/test_init_container.py::test_a_killed_daemon_restarts_alone",),
-    "guides/deploy.md": ("deploy/test_first_day.py::test_two_commands",),
+    "guides/deploy.md": (
+        "deploy/test_first_day.py::test_two_commands",
+        "deploy/test_removal.py::test_the_hosts_are_as_before",
+    ),
     "guides/etcd.md": (
         "node/test_site_etcd.py::test_three_members_run_the_etcd_of_the_site",
         "node/test_etcd_nodes.py::test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it",
         "incidents/test_etcd_rows.py::test_an_older_backup[short]",
     ),
-    "guides/install.md": ("systemd/test_systemd_python.py",),
-    "guides/machine-died.md": ("node/revisions/test_replacements.py::test_a_spare_replaces_lost_and_running_nodes",),
+    "guides/install.md": (
+        "systemd/test_systemd_python.py",
+        "node/container/test_init_container.py::test_a_killed_daemon_restarts_alone",
+    ),
     "guides/migrating.md": (
         "health/test_imported_kinds.py::test_the_master_starts_before_its_rank_and_again_after_an_exit",
     ),
-    "guides/new-image.md": ("deploy/test_image.py::test_one_host_returns_from_a_broken_image_and_takes_a_good_one",),
-    "guides/nodes.md": ("node/test_drain.py::test_pending_requests_are_finished_before_the_node_stops",),
+    "guides/nodes.md": (
+        "node/test_drain.py::test_pending_requests_are_finished_before_the_node_stops",
+        "node/revisions/test_replacements.py::test_a_spare_replaces_lost_and_running_nodes",
+    ),
     "guides/notifications.md": (
         "node/test_notifications.py::test_one_node_follows_apply_shows_failures_and_hides_secrets",
     ),
     "guides/prefill-decode.md": (REAL_PREFILL_AND_DECODE, "relay/test_stage_faults.py"),
-    "guides/recovery.md": (
-        "node/test_standby.py::test_standbys_from_start_to_shutdown",
-        "node/test_engine_recovery.py::test_0_32_retries_after_an_exception_and_restarts_after_a_death",
-    ),
-    "guides/replicas.md": (
-        "node/revisions/test_layout_changes.py::test_nodes_are_added_and_removed",
-        "node/test_router_replicas.py::test_vllm_router_loses_no_request_while_the_groups_restart_in_turn",
-    ),
     "guides/routers.md": (
         "incidents/test_router_rows.py",
         "relay/test_relay_as_router.py::test_no_request_is_lost_without_the_daemon_or_in_a_rollout",
@@ -60,8 +61,11 @@ SCENARIOS = {
     "guides/services.md": (
         "node/revisions/test_service_changes.py::test_a_service_is_added_changed_moved_and_removed",
     ),
-    "guides/slow.md": ("node/test_replica_findings.py::test_a_slow_replica_is_named",),
-    "guides/uninstall.md": ("deploy/test_removal.py::test_the_hosts_are_as_before",),
+    "guides/slow.md": (
+        "node/test_replica_findings.py::test_a_slow_replica_is_named",
+        "node/test_standby.py::test_standbys_from_start_to_shutdown",
+        "node/test_engine_recovery.py::test_0_32_retries_after_an_exception_and_restarts_after_a_death",
+    ),
     "guides/upgrading.md": (
         "upgrade/test_upgrade_one_node.py::"
         f"test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache[{LAST_RELEASE}]",

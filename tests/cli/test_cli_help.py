@@ -23,7 +23,7 @@ def test_each_command_has_a_valid_example(name):
         ("start_timeout", ["datasystem.start_timeout in", "groups.NAME.start_timeout in", "Default: 30m"]),
         ("groups.blue.mode", ["Values: external, headless, hybrid"]),
         ("groups.standby", ["Default: false"]),
-        ("A node is lost", ["yrnode fence NODE", "(docs/guides/machine-died.md)"]),
+        ("A node is lost", ["yrnode fence NODE", "(docs/guides/nodes.md)"]),
         ("YrnodeDown", ["(yrnode help a-node-is-lost)"]),
         ("overload", ["The service is overloaded"]),
         ("handoff-failed", ["The handoff fails"]),

@@ -1,4 +1,4 @@
-"""Three hosts are operated and changed while one is dead, as in docs/guides/machine-died.md.
+"""Three hosts are operated and changed while one is dead, as in docs/guides/nodes.md.
 
 The tests share them. The last one replaces a host.
 """

@@ -79,10 +79,10 @@ def test_a_changed_condition_makes_the_page_outdated(monkeypatch: pytest.MonkeyP
     assert "| `overload` | it rains |" in reference.update_page(PAGES["status.md"])
 
 
-# docs/reference/limits.md has every limit of the code.
+# docs/reference/hosts.md has every limit of the code.
 
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference/limits.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/hosts.md"
 
 
 @pytest.mark.parametrize(("module", "title"), [(limits, "The cluster file"), (script_limits, "Start scripts")])

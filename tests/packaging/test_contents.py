@@ -83,7 +83,7 @@ def list_broken_references(page: str, text: str, packager: str) -> list[str]:
 @pytest.mark.parametrize("packager", packages.SLOTS)
 def test_installed_pages_refer_only_to_installed_files(packager: str) -> None:
     pages = {p: p.removeprefix(SHARE + "/") for p in installed(packager) if p.endswith(".md")}
-    assert {"README.md", "README.zh-CN.md", "docs/guides/containers.md"} <= set(pages.values())
+    assert {"README.md", "README.zh-CN.md", "docs/guides/install.md"} <= set(pages.values())
     assert {
         p: missing
         for p, own in pages.items()

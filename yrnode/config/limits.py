@@ -1,4 +1,4 @@
-"""The limits of the cluster file. docs/reference/limits.md lists them.
+"""The limits of the cluster file. docs/reference/hosts.md lists them.
 
 None applies to a stored revision, unless it is higher than that of the version that has stored it.
 """

@@ -1,6 +1,6 @@
 """The ways of moving KV blocks in which a failure is known to be noticed, because a test in the lab injects one.
 
-`check`, `init` and `import` warn of every other combination. docs/reference/connectors.md shows the table.
+`check`, `init` and `import` warn of every other combination. docs/reference/ranks.md shows the table.
 """
 
 from __future__ import annotations

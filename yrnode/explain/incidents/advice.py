@@ -463,7 +463,7 @@ ADVICE = {
         _LOGS,
         "yrnode verify",
         condition="the external cache or another feature of a rank "
-        "[has repeated errors](test-requests.md#a-feature-that-fails)",
+        "[has repeated errors](checks.md#a-feature-that-fails)",
     ),
     Reason.HANDOFF_FAILED: _act(
         "prefill 到 decode 的交接失败",

@@ -93,7 +93,7 @@ CHECKS = (
     CheckDescription(
         name="models",
         create=OtherModelsCheck,
-        passes_if="a request for each [additional model](../guides/replicas.md#several-models) gets a valid response",
+        passes_if="a request for each [additional model](../guides/changing.md#several-models) gets a valid response",
         added_in=SECOND_VERSION,
         sends_requests=True,
         off_with="completion",

@@ -34,7 +34,7 @@ STORE_NAME = "failed cache loads"
 BREAKER_NAME = "circuit breaker"
 QUERY = Query(Path(__file__).with_name("packages_query.py"), "get_package_version")
 _DEFAULT_STORE = "mooncake"
-_SEE_TABLE = "docs/reference/connectors.md lists the tested combinations"
+_SEE_TABLE = "docs/reference/ranks.md lists the tested combinations"
 _CURES = {
     Trait.ASYNC: "remove load_async",
     Trait.ASYNC_IN_STAGE: "remove load_async",
