@@ -23,12 +23,7 @@ from tests.support.revisions import apply_changes
 from tests.support.waiting import repeat_for
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
-TRAFFIC_WINDOW_S = 30.0
-pytestmark = [
-    pytest.mark.ascend,
-    pytest.mark.timeout(1800),
-    pytest.mark.windows({"yrnode.model.traffic.WINDOW_S": TRAFFIC_WINDOW_S}),
-]
+pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 DECODE = "rank/decode/0"
 DECODE_URL = f"http://{netns.address(1)}:{RANK_PORT}"
 FREQUENT_CHECKS = {f"rank.{name}": {"period": "2s"} for name in ("generate", "answers", "speed", "template")}
@@ -68,8 +63,7 @@ def count_answers(node):
 
 
 @pytest.mark.one_release
-def test_a_request_through_prefill_and_decode_counts_once(cluster, monkeypatch):
-    monkeypatch.setattr(counting_client, "WINDOW_S", TRAFFIC_WINDOW_S)
+def test_a_request_through_prefill_and_decode_counts_once(cluster):
     with cluster["n0"].namespace.entered():
         traffic = counting_client.compare_with_client(cluster["n0"])
     rates = [figures["requests_per_s"] for figures in traffic["groups"].values()]

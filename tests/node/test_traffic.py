@@ -5,7 +5,6 @@ import re
 
 import pytest
 
-from tests.support import counting_client
 from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.counting_client import compare_with_client, read_traffic, stream_answer
@@ -13,9 +12,7 @@ from tests.support.prometheus import expressions, needs_prometheus, prometheus
 from tests.support.routed_node import FAKE_PROXY
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
-WINDOW_S = 20.0
-WINDOWS = {"yrnode.model.traffic.WINDOW_S": WINDOW_S, "yrnode.model.traffic.STEP_S": 5.0}
-pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.model.traffic.STEP_S": 5.0})]
 
 
 @pytest.fixture(scope="module")
@@ -44,8 +41,7 @@ def test_the_tests_of_yrnode_are_no_traffic(nodes):
     assert [traffic["total"][key] for key in ("requests_per_s", "tokens_per_s", "first_token_s")] == [0, 0, None]
 
 
-def test_a_node_without_ranks_shows_what_a_client_counts(nodes, monkeypatch):
-    monkeypatch.setattr(counting_client, "WINDOW_S", WINDOW_S)
+def test_a_node_without_ranks_shows_what_a_client_counts(nodes):
     (endpoint,) = compare_with_client(nodes["n2"])["endpoints"]
     text = nodes["n2"].cli("status").stdout
     print(text)

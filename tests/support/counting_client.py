@@ -47,7 +47,11 @@ def read_traffic(node):
 
 
 def compare_with_client(node, tokens=8):
-    """Send requests for longer than the window, require yrnode's rates within 10 %, and return its traffic."""
+    """Send requests for longer than the window, require yrnode's rates within 10 %, and return its traffic.
+
+    Do not shorten the window. During a calibration, a reading may hold back six of the client's requests until the
+    next one (see `RequestLedger`). At an edge of the window, that is 5 % of a minute's requests.
+    """
     endpoint = read_traffic(node)["endpoints"][0]
     end = time.monotonic() + WINDOW_S + 15
     answers = []
