@@ -14,6 +14,8 @@ from yrnode.model.derived import derive_once
 from yrnode.model.limits import END
 
 READY_TIMEOUT_VARIABLE = "VLLM_ENGINE_READY_TIMEOUT_S"
+"""How long an API server waits for its engines. In vLLM 0.35, that includes loading the weights only with several API
+servers or the Rust frontend."""
 WORKER_BYTES_PER_S = 512 * 1024**2
 """A worker may reserve all its memory when it starts. The deployment guides allow 600 s for 400 GB."""
 

@@ -1,6 +1,7 @@
 """While a rank stalls, search its log for a step that has failed since its last work.
 
 A worker of vLLM stays alive after an exception. Unless its engine reads that result, the group hangs.
+The search misses an engine on another node, and one that logs in another time zone. The stall limit applies then.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Count a long load or save of the external cache as the work of its engine, for as long as it advances."""
+"""Count a long load or save of the external cache as the work of its engine, for as long as it advances.
+
+A load in the background counts only while the engine also takes steps, so it hides no forward pass that hangs. A copy
+that blocks an engine also excuses those in lockstep with it, unless they had stalled before. Other nodes read that
+from etcd.
+"""
 
 from __future__ import annotations
 
