@@ -485,7 +485,7 @@ QUERIES_BY_ANSWER = {
 
 
 QUERIES_BY_PAGE = {
-    "guides/changing": ("rollback", "roll back", "rolled back", "rolling update"),
+    "guides/changing": ("rollback", "roll back", "rolled back", "rolling update", "scale out", "scale down"),
     "guides/upgrading": ("rolling upgrade", "downgrade"),
     "guides/nodes": ("rolling restart", "graceful", "graceful shutdown", "maintenance"),
     "guides/routers": ("failover", "fail-over", "high availability", "HA", "VIP", "load balancer"),
@@ -494,7 +494,6 @@ QUERIES_BY_PAGE = {
     "guides/deploy": ("offline", "air-gap", "airgapped", "离线"),
     "guides/clients": ("key rotation", "rotate the API key"),
     "guides/cache": ("cache hit rate", "cache size"),
-    "guides/replicas": ("scale out", "scale down"),
     "guides/etcd": ("backup", "disaster recovery"),
     "guides/notifications": ("monitoring", "alerting"),
     "runbook": ("root cause", "troubleshoot", "troubleshooting"),
