@@ -5,6 +5,8 @@ A new member joins as a learner, which has no vote, and is promoted when it has 
     c is dead    d removes c's member, joins, and promotes itself
     c runs       d joins and promotes itself, c stops, and d removes c's member
 
+While etcd grows from one member to three, it has two voting members for a few seconds, and needs both.
+
 Only a node that has the current revision and replacements changes the member list, so an outdated one
 cannot undo a change.
 """
