@@ -1,7 +1,7 @@
 """Count the failed starts of a group. After the second, it tries once with empty directories for compiled files.
 
 The count is a part of the record's cause. So all nodes and later daemons agree on it, and a restart for any other
-cause resets it.
+cause resets it. A group that reaches `restarts.limit` first fails without this try.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Decide when a spare replaces a lost node without a command.
 
 Every node evaluates the same rules for its status. Only the chosen spare writes the replacement, so it runs, has
-checked the revision, and has itself had no answer from the lost node.
+checked the revision, and has itself had no answer from the lost node. So the delay begins again when the spare
+restarts or loses etcd. Replacements are `at_most_every` apart by the wall clock, because a fault that moves with the
+roles would otherwise use up all spares.
 """
 
 from __future__ import annotations

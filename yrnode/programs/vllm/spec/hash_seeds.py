@@ -2,6 +2,11 @@
 
 vLLM chains all block hashes from that seed, so ranks with a new one find none of the old blocks. These rules only
 avoid outages: `policy/components/cached_blocks.py` still decides whether the result needs an empty cache.
+
+Other block settings, or another path with the same last part, get a new seed. A new last part usually keeps the seed,
+so a rollback finds the old blocks. A path that was used before gets a new one if its files have changed, or if no
+node can examine them (`node/operator/hash_seeds.py`). A restart, a move to a spare and a recovery of etcd keep the
+seed, and an automatic rollback uses that of the previous revision.
 """
 
 from __future__ import annotations
