@@ -11,6 +11,7 @@ from yrnode.relay.rank_choice import Target
 BASE_INTERVAL_S = 0.1
 MAX_INTERVAL_S = 4.0
 MAX_RETRY_AFTER_S = 60.0
+"""The longest `Retry-After` of a rank that is obeyed. Jitter adds up to half of the wait."""
 _JITTER = random.SystemRandom()
 
 

@@ -2,8 +2,6 @@
 
 Example: 192 requests have just begun when an engine raises an exception, and one of them is a poison request.
 
-Example: 192 requests have just begun when an engine raises an exception, and one of them is deadly.
-
     crash   requests that were sent    their state afterwards
     1       all 192                    SUSPECT
     2       a batch of 24 suspects     ISOLATED, and the batches without a crash are CLEAR

@@ -26,6 +26,7 @@ NEW_CONVERSATION_WEIGHT = 2
 FULL_RANKS_MOVE_WEIGHT = 4
 """The factor on the cost of a move while all ranks are full, when a further prefill also delays the queue."""
 LOAD_FACTOR = 1.25
+"""A rank counts as ahead of the others above this multiple of their mean load."""
 LARGE_BATCH = 32
 """The number of long prompts that may fill a rank's memory.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 RETRY_SHARE = 0.2
+"""The retries that each request earns. A retry beyond the budget is delayed, at most until `max_wait`."""
 MIN_RETRIES_PER_S = 5.0
 """The retries that are allowed on top of `RETRY_SHARE`, so that they continue without new requests."""
 MAX_BURST = 32

@@ -50,6 +50,7 @@ ROUTER_IDLE_S = 2.0
 PERIOD_S = 0.25
 MIN_PEAK = 50
 BACKLOG = 4096
+"""How many connections of a burst wait in the kernel for each process, unless `net.core.somaxconn` is lower."""
 ACCEPTS_PER_ITERATION = 16
 """The most connections that one iteration of the event loop accepts.
 
