@@ -20,14 +20,14 @@ OLD_WITH_TIER = "cache_meaning check_verdict component_up component_wanted resid
 NEW_WITH_TIER = """cache_hit_ratio cache_tokens_total cache_use check_status component_ready component_should_run
     leftovers_removed_total start_phase_seconds start_weights_ratio"""
 KNOWN_BREAKS = {
-    # docs/reference/deprecated.md lists these. `reason` cannot have two values.
+    # CHANGELOG.md lists these. `reason` cannot have two values.
     FORMAT_1: {
         *(f"gone: reason {name}" for name in RENAMED_REASONS.split()),
         *(f"new: label yrnode_{name} tier" for name in f"{WITH_TIER} {OLD_WITH_TIER}".split()),
         *(f"new: label yrnode_{name} cache" for name in ("cache_hit_ratio", "cache_tokens_total")),
         "new: label yrnode_cache_tokens_total result",
     },
-    # docs/guides/upgrading.md lists these.
+    # CHANGELOG.md lists these.
     FORMAT_2: {
         *(f"new: label yrnode_{name} plane" for name in f"{WITH_TIER} {NEW_WITH_TIER}".split()),
         "new: label yrnode_cache_tokens_total what",
