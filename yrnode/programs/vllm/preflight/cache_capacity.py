@@ -1,6 +1,11 @@
 """Calculate how many tokens the external cache holds. A model or setting that is not understood gives no figure.
 
 The store keeps each KV head once, however many workers of a rank have it, so the parallel sizes do not matter.
+With a 16-bit KV cache, each layer needs these bytes for a token, as does each MTP layer in use:
+
+    multi-head or grouped-query attention   4 * num_key_value_heads * head_dim
+    multi-head latent attention (MLA)       2 * (kv_lora_rank + qk_rope_head_dim)
+    MLA with a sparse indexer               the same, and 2 * index_head_dim if the layer has its own indexer
 """
 
 from __future__ import annotations
