@@ -12,7 +12,7 @@ from tests.support.ssh_site import ADDRESS, MODEL, SshSite
 from tests.support.steady_client import SteadyClient
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
-INIT, DEPLOY, STATUS, VERIFY = list_commands("docs/tutorials/several-machines.md", blocks_only=True)
+INIT, DEPLOY, STATUS, VERIFY = list_commands("docs/guides/deploy.md", blocks_only=True)[:4]
 VALUES = {"/models/GLM-5.2-w4a8": MODEL, "10.0.0.100": ADDRESS, "etcd=./etcd": f"etcd={ETCD}"}
 
 
