@@ -1,4 +1,4 @@
-"""Every command of the READMEs, the tutorials and containers.md is parsed, and those that can run here are run."""
+"""Every command of the READMEs, the tutorials and the first guides is parsed, and those that can run here are run."""
 
 import contextlib
 import os
@@ -25,9 +25,10 @@ from yrnode.programs.base.spec.environment import filter_environment
 
 HOST_PAGES = (
     "README.md",
-    *(f"docs/tutorials/{name}.md" for name in ("demo", "real-model", "trial", "first-machine", "several-machines")),
+    *(f"docs/tutorials/{name}.md" for name in ("demo", "real-model", "trial", "first-machine")),
+    "docs/guides/deploy.md",
 )
-CONTAINERS = "docs/guides/containers.md"
+CONTAINERS = "docs/guides/install.md"
 _CODE = re.compile(r"```(\w*)\n(.*?)```|`([^`\n]+)`", re.DOTALL)
 
 
@@ -66,7 +67,7 @@ def check_command(words):
             assert given == set(re.findall(r"^ARG (\w+)$", dockerfile, re.MULTILINE))
         case ["make", target, *_]:
             assert re.search(rf"^{target}:", (ROOT / "Makefile").read_text(), re.MULTILINE)
-        case ["systemctl", *_, unit]:
+        case ["systemctl", *_, unit] if unit != "daemon-reload":
             assert [*ROOT.glob(f"systemd/{unit}.service"), *ROOT.glob(f"packaging/*/{unit}.service")]
         # Without arguments, the text may only name the command.
         case ["yrnode", name, first, *others]:
@@ -81,6 +82,11 @@ def test_the_real_parser_accepts_every_command(page):
         assert "…" not in command
         for part in command.partition(" > ")[0].split("&&"):
             check_command(shlex.split(part))
+
+
+def test_the_deployment_guide_begins_with_the_commands_that_test_first_day_runs():
+    commands = list_commands("docs/guides/deploy.md", blocks_only=True)[:4]
+    assert [command.split()[1] for command in commands] == ["init", "deploy", "status", "verify"]
 
 
 def test_a_command_that_repeats_the_entry_point_is_detected():
