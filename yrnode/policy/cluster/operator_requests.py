@@ -22,7 +22,10 @@ from yrnode.policy.cluster import protocol, writes
 
 ALL_TARGETS = "all"
 ABANDONED_AFTER_S = 30.0
-"""Time for a host's running step. With the lease and the alert's delay, it has to stay below two minutes."""
+"""How long after a deployment's lease has expired a stopped node that cannot report counts as an outage.
+
+It leaves time for the host's running step. With the lease and the alert's delay, it has to stay below two minutes.
+"""
 ACCEPT_TIMEOUT_S = 10.0
 """How long a pause waits until all running nodes have accepted it."""
 
