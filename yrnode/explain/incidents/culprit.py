@@ -8,6 +8,8 @@ The node that notices a fault first often sees only a victim, because the ranks 
 4. A node is preferred to a component, a fault that no other rank can cause, such as a kill, to an error in the log,
    and that to an exit without one.
 5. If several candidates remain, all are named.
+
+A lost machine comes first, then a host on which independent components were killed at once, and then a component.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ MAX_AGE_S = 30 * DAY_S
 SHOWN_S = DAY_S
 """The status shows a repetition for this long after its last incident has begun."""
 MAX_CHANCE = 0.02
+"""A pattern that a coincidence would produce more often than this is not reported."""
 SAME_TIME_S = 600.0
 # Shorter times are equal for another reason: a client retries as soon as the group is back.
 MIN_UPTIME_S = 600.0
