@@ -10,6 +10,7 @@ exclude_docs: |
   *.py
   __pycache__
   site/search.js
+  page-headings.txt
 validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn}
 plugins:
   - search
@@ -79,6 +80,7 @@ nav:
       - explanation/relay.md
       - explanation/security.md
       - explanation/measurements.md
+  - CHANGELOG.md
   - 中文:
       - tutorials/demo.zh.md
       - tutorials/real-model.zh.md
