@@ -58,7 +58,7 @@ addEventListener("DOMContentLoaded", () => {
   function score({entry, page, title, text}, words, phrase) {
     const scoreWord = (word) => 10 * title.includes(word) + 3 * page.includes(word) + Math.min(5, count(text, word));
     const forPhrase = words.length > 1 ? 10 * title.includes(phrase) + 5 * text.includes(phrase) : 0;
-    const forKind = 3 * /^(guides|runbook)/.test(entry.location) - 20 * entry.location.startsWith("reference/api");
+    const forKind = 3 * /^(guides|runbook)/.test(entry.location) - 20 * /^(reference\/api|CHANGELOG)/.test(entry.location);
     return words.reduce((sum, word) => sum + scoreWord(word), forPhrase + forKind);
   }
 

@@ -464,7 +464,7 @@ async def test_the_manual_is_searched_without_a_server(search_page):
     assert not re.findall(r'<(?:script|link)[^>]*"https?:', search_page.read_text())
     async with chromium() as tab:
         await tab.size(1280, 900)
-        for word, title in (("备用", "节点丢失"), ("spare", "Handle a node failure: Failover to a spare node")):
+        for word, title in (("备用", "节点丢失"), ("spare", "node failure: Failover to a spare node")):
             await tab.go(f"{search_page.as_uri()}?q={word}")
             await tab.until(has_text("article a", title))
             await picture(tab, f"manual-{word}")
@@ -475,7 +475,7 @@ async def test_the_manual_is_searched_without_a_server(search_page):
 
 
 QUERIES_BY_ANSWER = {
-    "0.23 and 0.26 get stuck": ("proxy stuck", "proxy 0.26", "why does the rank not return?"),
+    "0.23 and 0.26 are never idle again": ("proxy stuck", "proxy 0.26", "why does the rank not return?"),
     "workers: 1": ("proxy never starts", "proxy 0.35 does not start", "proxy workers"),
     "may not work on Ascend": ("vllm-router prefill decode", "does vllm-router work with Mooncake?"),
     "any unknown or abbreviated flag": ("which flags empty the cache?", "flag cache outage", "kv-cache-dtype"),

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
+from ruamel.yaml import YAML
 
 from tests.support.pages import ROOT, list_anchors, list_links, list_pages
+from tests.support.releases import VERSION_0_3_0, VERSIONS, require_commit
 
 PAGES = list_pages()
 
@@ -44,6 +47,17 @@ def test_every_page_is_reached_from_a_readme() -> None:
 
 def test_the_index_has_every_page_of_the_manual():
     manual = ROOT / "docs"
-    assert {manual / link for link in ("index.md", *list_links((manual / "index.md").read_text()))} == set(
-        manual.rglob("*.md")
-    )
+    linked = {manual / link.partition("#")[0] for link in list_links((manual / "index.md").read_text())}
+    assert linked | {manual / "index.md"} == {*manual.rglob("*.md"), manual / "../CHANGELOG.md"}
+
+
+@pytest.mark.parametrize("commit", list(VERSIONS)[list(VERSIONS).index(VERSION_0_3_0) :])
+def test_each_page_of_a_released_site_exists_or_is_redirected(commit):
+    """0.3.0 is the first release with a site. The build of the site checks the targets of the redirects."""
+    require_commit(commit)
+    files = subprocess.check_output(["git", "ls-tree", "-r", "--name-only", f"{commit}:docs"], cwd=ROOT, text=True)
+    removed = {name for name in files.split() if name.endswith(".md") and not (ROOT / "docs" / name).exists()}
+    plugins = YAML(typ="safe").load(ROOT / "mkdocs.yml")["plugins"]
+    [redirects] = (plugin["redirects"]["redirect_maps"] for plugin in plugins if "redirects" in plugin)
+    assert removed
+    assert removed <= set(redirects)
