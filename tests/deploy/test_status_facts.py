@@ -12,18 +12,22 @@ from tests.node.operator.test_operator_requests import ROOT, RequestedNode
 from tests.node.revisions.test_fenced_nodes import RANK, fence
 from tests.node.revisions.test_revision_status import FLAG, read_status, report
 from tests.node.revisions.two_revisions import TwoRevisions
+from tests.policy import test_policy_routers as routers
+from tests.policy.incident_snapshots import get_status, lose
+from tests.policy.snapshots import ME
 from yrnode.api.status import build_status
 from yrnode.compat.deprecated.messages import read_command
 from yrnode.deploy import steps
 from yrnode.deploy.hosts import health
 from yrnode.deploy.hosts.findings import merge_findings
 from yrnode.deploy.hosts.health import is_drained_by_deploy
-from yrnode.deploy.plan.replacement_status import list_stopped_by_operator
+from yrnode.deploy.plan.replacement_status import build_health, list_stopped_by_operator
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import REQUEST_MARK, OperatorCommand, OperatorRequest
 from yrnode.model.errors import CommandFailed
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import DrainStatus
+from yrnode.policy.components.routers import list_other_serving_routers
 from yrnode.programs.base.preflight.finding import Executable
 from yrnode.programs.base.preflight.programs import check_programs
 
@@ -115,3 +119,18 @@ def test_the_source_of_a_missing_program_is_named_unless_the_file_has_a_path(pro
     machine = SimpleNamespace(name="a", container=None, stage="/stage", platform=SimpleNamespace(machine="aarch64"))
     (merged,) = merge_findings([(machine, [replace(found, message=REWORDED)])])
     assert advice in merged.message
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "is_successor"),
+    [
+        pytest.param(routers.create_own(), True, id="it serves"),
+        pytest.param(routers.report(routers.create_own(), "s", ()), False, id="its first test is pending"),
+        pytest.param(lose(routers.create_own(), "s"), False, id="its node has not registered yet"),
+    ],
+)
+def test_a_ready_router_counts_only_when_the_next_node_would_fail_over_to_it(snapshot, is_successor):
+    """Otherwise that node's router stops at once, and the virtual IP refuses connections until it has moved."""
+    statuses = {ME: get_status(snapshot), "s": get_status(routers.create_own())}
+    assert bool(list_other_serving_routers(ME, snapshot)) is is_successor
+    assert ("s" in build_health(statuses).ready_routers) is is_successor

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -51,7 +51,7 @@ def build_health(statuses: Mapping[str, StatusJson | None], idle: Collection[str
         frozenset(places.get(ROUTER, ())),
         ready_groups=frozenset(name for name in ready if all(_is_routed(name, own) for own in routers.values())),
         ready_members=members.intersection(node for node, own in present.items() if are_ready(own, ETCD_COMPONENT)),
-        ready_routers=frozenset(routers),
+        ready_routers=frozenset(node for node in routers if _is_seen_serving(node, routers.values())),
         idle_groups=frozenset(name for name in groups if name in {*stopped, *idle} or set(groups[name]) - usable),
     )
 
@@ -66,6 +66,17 @@ def list_unready(status: StatusJson | None) -> list[str]:
     components = status["components"].items() if status else ()
     singles = ((name, each) for name, each in components if each["group"] is None)
     return [name for name, each in singles if each["should_run"] and each["state"] != "ready"]
+
+
+def _is_seen_serving(node: str, observers: Iterable[StatusJson]) -> bool:
+    """Whether the node's router passes requests according to each of the `observers` that reaches etcd.
+
+    A stopping router waits for a failover only if its own node knows of another one that serves.
+    That is some time after the other one is ready, which first has to pass its test.
+    """
+    # A daemon of version 0.1.0 does not list the routers.
+    views = (status.get("routers", {}).get(node) for status in observers if status["etcd"]["available"])
+    return all(view["state"] == "ready" for view in views if view)
 
 
 def _is_routed(group: str, status: StatusJson) -> bool:
