@@ -125,10 +125,11 @@ manual: $(VENV)/.dev
 surface: $(VENV)/.dev
 	$(PY) -m tests.interface.record_surface $(ARGS)
 
-# docs/reference/examples.md and docs/guides/changing.md: the output of real stacks during six faults and a rollout. Takes a few minutes.
-examples: $(VENV)/.dev etcd
+# The manual's outputs of real stacks during six faults and a rollout, and its picture of the web page. Takes six minutes.
+examples: $(VENV)/.dev etcd chromium
 	$(PY) -m docs.examples
 	$(PY) -m docs.changing
+	$(PY) -m docs.screenshot
 
 lint: $(VENV)/.dev
 	$(VENV)/bin/ruff check .

@@ -39,6 +39,7 @@ MAX_PARALLEL_QUERIES = 16
 _COMMAND = "cache --all"
 _OPEN_PORT = "set api.listen to an address that other nodes can reach"
 _RATES = ("local_win", "ext_win", "eff_win", "local_total", "ext_total", "eff_total")
+RATE_TITLES = ("node", "rank", *_RATES, "meaning")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -110,7 +111,7 @@ def format_text(answer: dict[str, Any], notes: Sequence[str] = ()) -> list[str]:
     period = f"win: the last {format_time_span(answer['window_s'])}; total: since the start of each rank"
     explanation = f"{period}; ext: share of the local misses; eff: local and external together"
     breakers = _format_breakers([(node, name, rank["breaker"]) for node, name, rank in ranks if rank.get("breaker")])
-    return [*format_table(("node", "rank", *_RATES, "meaning"), rows), "", *errors, explanation, *notes, *breakers]
+    return [*format_table(RATE_TITLES, rows), "", *errors, explanation, *notes, *breakers]
 
 
 def _format_breakers(breakers: list[tuple[str, str, BreakerJson]]) -> list[str]:

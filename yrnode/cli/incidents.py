@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from yrnode.interface.incidents import CurrentIncidentJson, IncidentFactsJson, OpenIncidentJson, PastIncidentJson
     from yrnode.interface.outputs import Incidents, Timeline
 
+TITLES = ("incident", "state", "began", "length", "cause")
 _DEFAULT_COUNT = 20
 _STEPS = {
     "detected": "detect",
@@ -130,4 +131,4 @@ def _format_list(incidents: Incidents) -> list[str]:
             lines += [format_line(line, now) for line in WRITER.list_patterns(repetition)]
             lines.append(repetition["advice"]["text"])
         rows += [(" ", " ", " ", " ", line) for line in lines]
-    return format_table(("incident", "state", "began", "length", "cause"), rows)
+    return format_table(TITLES, rows)

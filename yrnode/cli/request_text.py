@@ -10,17 +10,17 @@ from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedReque
 from yrnode.model.text import sanitize_text
 from yrnode.relay.protocol.request_record import name_client
 
-_REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration", "id")
-_ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events")
-_CLIENT_TITLES = ("client", "requests", "failed", "total duration")
+REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration", "id")
+ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events")
+CLIENT_TITLES = ("client", "requests", "failed", "total duration")
 
 
 def format_overview(summary: RequestSummary, since: float) -> list[str]:
     lines = [f"requests since {_format_moment(since)}: {summary.count}, failed: {summary.failed_count}"]
     tables = (
-        ("Failed", _REQUEST_TITLES, list(map(_format_request_row, summary.failed))),
-        ("Slowest", _REQUEST_TITLES, list(map(_format_request_row, summary.slowest))),
-        ("Busiest clients", _CLIENT_TITLES, list(map(_format_client_row, summary.clients))),
+        ("Failed", REQUEST_TITLES, list(map(_format_request_row, summary.failed))),
+        ("Slowest", REQUEST_TITLES, list(map(_format_request_row, summary.slowest))),
+        ("Busiest clients", CLIENT_TITLES, list(map(_format_client_row, summary.clients))),
     )
     for heading, titles, rows in tables:
         if rows:
@@ -56,7 +56,7 @@ def _describe_request(request: LoggedRequest) -> list[str]:
     width = max(map(len, facts))
     lines = [f"{name:<{width}}  {sanitize_text(value)}" for name, value in facts.items() if value]
     rows = [_format_attempt_row(number, attempt) for number, attempt in enumerate(request.attempts, 1)]
-    return [*lines, "", *format_table(_ATTEMPT_TITLES, rows)] if rows else lines
+    return [*lines, "", *format_table(ATTEMPT_TITLES, rows)] if rows else lines
 
 
 def _format_request_row(request: LoggedRequest) -> Sequence[object]:

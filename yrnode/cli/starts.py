@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 MIN_INCREASE_FACTOR = 1.2
 MIN_INCREASE_S = 2.0
 _PHASES = [phase.value for phase in StartPhase]
+TITLES = ("generation", "began", "incident", "outcome", "total", *_PHASES)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -54,7 +55,7 @@ def format_rank(name: str, rank: RankStartsJson) -> list[str]:
     if typical:
         rows.append(("usually", " ", " ", " ", *_format_times(typical)))
     summary = "; ".join((_describe_outcome(starts[0]), *_compare_phases(starts[0], typical)))
-    table = format_table(("generation", "began", "incident", "outcome", "total", *_PHASES), rows)
+    table = format_table(TITLES, rows)
     return [sanitize_text(f"{name} {summary}"), *table]
 
 
