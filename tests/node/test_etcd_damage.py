@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from tests.support.background_thread import run_in_thread
@@ -22,7 +23,7 @@ from tests.support.etcd import ETCD_35, ETCDCTL, cut_to_first_start, encoded, po
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import wait_for_target
-from tests.support.waiting import repeat_for, scale
+from tests.support.waiting import repeat_for, scale, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -127,6 +128,9 @@ def test_a_missing_database_ends_the_restarts_and_leaves_the_data_unchanged() ->
         before, data = node.pids(), node.dir / "state/etcd"
         for i in range(100):
             post(etcd_url(node), "kv/put", {"key": encoded(f"/k/{i}"), "value": encoded("x")})
+        # Otherwise a write of the daemon could cause another snapshot.
+        os.kill(before["etcd"], signal.SIGSTOP)
+        wait_until(lambda: psutil.Process(before["etcd"]).status() == psutil.STATUS_STOPPED)
         (data / "member/snap/db").unlink()
         left = {p.relative_to(data): p.read_bytes() for p in data.rglob("*.snap")}
         assert left
