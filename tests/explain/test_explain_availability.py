@@ -241,6 +241,19 @@ def test_the_first_start_may_begin_without_any_answer(level, incident, is_planne
     assert select_window(timeline, 0, 30)[-1].is_planned == is_planned
 
 
+def test_a_first_start_that_inherits_the_cause_of_the_silence_before_it_is_planned() -> None:
+    both = ("blue", "green")
+    silence = Observation(DOWN, SUSPECTED, cause=IntervalCause("not-answering", "no replica responds", both))
+    start = Observation(DOWN, AGREED, None, True, IntervalCause("starting", "blue, green", both), may_follow=True)
+    rest = replace(start, level=REDUCED, cause=IntervalCause("starting", "green", ("green",)))
+    journal: Timeline = ()
+    for now, observation in enumerate((silence, start, start, rest, Observation(SERVING, AGREED))):
+        journal = add_observation(journal, observation, now, now)
+    reduced, serving = select_window(journal, 0, 5)
+    assert (reduced.level, reduced.cause, serving.level) == (REDUCED, silence.cause, SERVING)
+    assert reduced.is_planned
+
+
 def test_neither_the_first_start_nor_an_unknown_time_counts() -> None:
     timeline = (
         Interval(0, 100, DOWN, AGREED, is_planned=True),

@@ -33,9 +33,10 @@ def _plan_first_start(timeline: Timeline) -> Timeline:
     first = list(
         takewhile(lambda i: i.level is not ServingLevel.SERVING and not (i.cause and i.cause.incident), timeline)
     )
-    # A node may first see only that nothing answers.
+    # A node may first see only that nothing answers. The start can then inherit that cause.
+    silence = [i.cause for i in first[:1] if i.cause and i.level is ServingLevel.NOT_SERVING]
     before_start = takewhile(lambda i: not i.cause or i.cause.kind != Condition.STARTING, first)
-    if any(i.level in _SERVED for i in before_start):
+    if any(i.level in _SERVED and i.cause not in silence for i in before_start):
         return timeline
     planned = (replace(i, is_planned=True) if i.level is ServingLevel.REDUCED else i for i in first)
     return (*planned, *timeline[len(first) :])
