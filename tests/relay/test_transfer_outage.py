@@ -12,9 +12,10 @@ from tests.relay.test_retries import create_error, post, read_prompt
 from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.injected.middleware import marks
-from yrnode.relay.backoff import RequestBackoff
+from yrnode.relay.backoff import MAX_INTERVAL_S, RequestBackoff
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import MAX_BURST
+from yrnode.relay.retry_policy import TRANSFER_OUTAGE_S
 
 
 async def test_a_request_passes_prefill_again_until_the_transfer_works(stages):  # noqa: F811
@@ -68,4 +69,5 @@ async def test_a_lasting_outage_ends_with_an_error_that_names_the_transfer():
         error = (await answer.json())["error"]
     assert (answer.status, error["code"]) == (502, "no_answer")
     assert f"aborted {len(attempts)} attempts, probably because the KV transfer" in error["message"]
-    assert 5 <= len(attempts) < 25
+    # Seven attempts have a shorter interval before them. Jitter can halve the later ones.
+    assert 5 <= len(attempts) <= 7 + TRANSFER_OUTAGE_S / (MAX_INTERVAL_S / 2)
