@@ -254,6 +254,50 @@ def test_a_first_start_that_inherits_the_cause_of_the_silence_before_it_is_plann
     assert reduced.is_planned
 
 
+ROUTER_START = IntervalCause("starting", "router is starting", ("router",))
+
+
+@pytest.mark.parametrize(
+    ("served_s", "level", "cause", "is_planned"),
+    [
+        (0.1, DOWN, ROUTER_START, False),
+        (0, DOWN, START.cause, False),
+        (0, REDUCED, START.cause, False),
+        (5, DOWN, ROUTER_START, True),
+        (0, REDUCED, IntervalCause("starting", "green is starting", ("green",)), True),
+    ],
+)
+def test_a_start_belongs_to_a_fault_that_only_another_node_has_seen(served_s, level, cause, is_planned) -> None:
+    witness = (Interval(0, 10, SERVING, AGREED), Interval(10, 40, DOWN, SUSPECTED, cause=BLUE))
+    stale = (Interval(20, 20 + served_s, REDUCED, AGREED),) if served_s else ()
+    returned = (*stale, Interval(20 + served_s, 40, level, AGREED, True, cause))
+    last = select_window(merge_timelines(witness, returned), 0, 40)[-1]
+    assert (last.is_planned, last.cause) == (is_planned, cause if is_planned else BLUE)
+
+
+def test_a_start_does_not_belong_to_a_fault_before_a_gap() -> None:
+    start = Interval(100, 120, DOWN, AGREED, True, START.cause)
+    timeline = (Interval(0, 10, SERVING, AGREED), Interval(10, 20, DOWN, AGREED, cause=BLUE), start)
+    assert select_window(timeline, 0, 120)[-1].is_planned
+
+
+SILENCE = IntervalCause("not-answering", "no replica responds", ("blue", "green"))
+
+
+@pytest.mark.parametrize(
+    ("served_s", "cause", "since"),
+    [(0.2, ROUTER_START, 20), (0.2, SILENCE, 20), (5, ROUTER_START, 10), (0.2, BLUE, 10)],
+)
+def test_the_report_begins_only_when_the_router_has_started_too(served_s, cause, since) -> None:
+    timeline = (
+        Interval(0, 10, DOWN, SUSPECTED, cause=SILENCE),
+        Interval(10, 10 + served_s, REDUCED, AGREED, cause=SILENCE),
+        Interval(10 + served_s, 20, DOWN, AGREED, cause == ROUTER_START, cause),
+        Interval(20, 30, SERVING, AGREED),
+    )
+    assert select_window(timeline, 0, 30)[0].since == since
+
+
 def test_neither_the_first_start_nor_an_unknown_time_counts() -> None:
     timeline = (
         Interval(0, 100, DOWN, AGREED, is_planned=True),

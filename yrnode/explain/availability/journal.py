@@ -59,7 +59,12 @@ def add_observation(journal: Timeline, observation: Observation, now: float, syn
 
 def _create_interval(observation: Observation, earlier: Timeline, now: float) -> Interval:
     new = Interval(now, now, observation.level, observation.evidence, observation.is_planned, observation.cause)
-    if observation.may_follow and earlier and (origin := _find_origin(earlier, new)):
+    return inherit_cause(new, earlier) if observation.may_follow else new
+
+
+def inherit_cause(new: Interval, earlier: Timeline) -> Interval:
+    """Attribute an interval to the stop or fault before it, if one explains it."""
+    if earlier and (origin := _find_origin(earlier, new)):
         is_explained = origin.cause is not None and origin.cause.kind != Condition.STARTING
         return replace(new, is_planned=origin.is_planned, cause=origin.cause if is_explained else new.cause)
     return new

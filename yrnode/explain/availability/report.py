@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import dropwhile, takewhile
 
-from yrnode.explain.availability.journal import MAX_GAP_S
-from yrnode.explain.availability.timeline import cut_timeline, join_intervals
+from yrnode.explain.availability.journal import MAX_GAP_S, inherit_cause
+from yrnode.explain.availability.timeline import RESOLUTION_S, cut_timeline, join_intervals
 from yrnode.explain.incidents.parts import Condition
 from yrnode.model.availability import Interval, IntervalCause, ServingLevel, Timeline
 
@@ -17,12 +17,36 @@ _SERVED = (ServingLevel.SERVING, ServingLevel.REDUCED)
 
 def select_window(timeline: Timeline, since: float, until: float) -> Timeline:
     """Return the intervals without gaps, and without their evidence. They begin when the cluster first served."""
-    served = tuple(dropwhile(lambda interval: interval.level not in _SERVED, _plan_first_start(timeline)))
+    served = tuple(dropwhile(lambda interval: not _shows_service(interval, timeline), _plan_first_start(timeline)))
     if served and 0 < until - served[-1].until <= MAX_GAP_S:
         # The last observation holds until the next reconcile.
         served = (*served[:-1], replace(served[-1], until=until))
-    filled = _fill_gaps(served, until) if served else ()
+    filled = _attribute_starts(_fill_gaps(served, until)) if served else ()
     return cut_timeline(join_intervals(replace(interval, evidence=0) for interval in filled), since, until)
+
+
+def _shows_service(interval: Interval, timeline: Timeline) -> bool:
+    """Whether an interval shows that the cluster has served.
+
+    During the first start, a router's stale report may show service for a moment before the router has started.
+    """
+    following = cut_timeline(timeline, interval.until, interval.since + RESOLUTION_S)
+    causes = (i.cause for i in following if i.cause and i.level is ServingLevel.NOT_SERVING)
+    # The start may have inherited the cause of the first observation.
+    is_starting = any(cause.kind == Condition.STARTING or cause == timeline[0].cause for cause in causes)
+    return interval.level in _SERVED and not is_starting
+
+
+def _attribute_starts(intervals: Iterable[Interval]) -> Timeline:
+    """Attribute each start to the stop or fault before it.
+
+    A journal does so too, but the node with the best evidence of the start may not have seen the fault.
+    """
+    attributed: Timeline = ()
+    for interval in intervals:
+        is_start = interval.is_planned and interval.cause is not None and interval.cause.kind == Condition.STARTING
+        attributed = (*attributed, inherit_cause(interval, attributed) if is_start else interval)
+    return attributed
 
 
 def _plan_first_start(timeline: Timeline) -> Timeline:
