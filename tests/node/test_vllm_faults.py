@@ -34,12 +34,12 @@ ERASE = "import setproctitle as s; s.setproctitle(s.getproctitle())"
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
-    """With steps of only 16 tokens, so that a prompt takes long. The titles of rank 0 overwrite its mark."""
+    """With steps of only 4 tokens, so that a prompt takes long. The titles of rank 0 overwrite its mark."""
     site = tmp_path_factory.mktemp("site")
     (site / "sitecustomize.py").write_text(ERASE)
     unmarked = {"env": {"PYTHONPATH": build_forking_env(site)["PYTHONPATH"], "SPT_NOENV": ""}}
     lab = build_forking_env() | {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": "1"}
-    args = {"max-model-len": 8192, "max-num-batched-tokens": 16}
+    args = {"max-model-len": 8192, "max-num-batched-tokens": 4}
     with vllm.running(vllm.real(lab, model="tiny-moe", ranks=2, args=args, per_rank={0: unmarked})) as node:
         yield node
 
@@ -130,7 +130,8 @@ def list_changed_metrics(before: bytes, after: bytes) -> set[str]:
 # no hangs
 
 
-@pytest.mark.parametrize(("prompt_tokens", "tokens"), [(5000, 1), (10, 600)], ids=["prefill", "generation"])
+# Each request takes 2,000 steps of the engine, so that it outlasts STALL_S on a fast machine too.
+@pytest.mark.parametrize(("prompt_tokens", "tokens"), [(8000, 1), (10, 2000)], ids=["prefill", "generation"])
 def test_long_requests_make_measurable_progress(
     pair: RealNode, pool: ThreadPoolExecutor, prompt_tokens: int, tokens: int
 ) -> None:
