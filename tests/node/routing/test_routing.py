@@ -11,15 +11,17 @@ from typing import Any
 import pytest
 
 from tests.support.node_state import create_node_state
+from tests.support.waiting import scale
 from yrnode.config.layout import list_backends
 from yrnode.config.load import load_cluster
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, RouterStatus
+from yrnode.node import background
 from yrnode.node.routing import router_reconciler, routing
 from yrnode.node.routing.router_reconciler import ObservedBackends, RouterReconciler
 from yrnode.policy.routing.backends import Operation
 from yrnode.programs import specs
-from yrnode.programs.router.router_api import RouterError
+from yrnode.programs.router.router_api import RouterBusy, RouterError
 from yrnode.telemetry.events import EventLog
 
 CLUSTER_FILE = """
@@ -36,13 +38,15 @@ PRESENT, ABSENT, UNCHANGED = Desired
 
 class FakeRouter:
     """`backends`: what it lists. `keeps_removed`: it lists removed backends. `ignores_new`: it adds none. `error`: it
-    rejects all requests. `requests`: the changes since the last reconcile."""
+    rejects all requests. `requests`: the changes since the last reconcile. `pending_adds`: by URL, what an add waits
+    for."""
 
     def __init__(self) -> None:
         self.backends: set[str] = set()
         self.keeps_removed = self.ignores_new = False
         self.error = ""
         self.requests: list[str] = []
+        self.pending_adds: dict[str, asyncio.Future[None]] = {}
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         await self._answer()
@@ -51,6 +55,8 @@ class FakeRouter:
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
         self.requests.append(f"+{backend.group}")
         await self._answer()
+        if backend.url in self.pending_adds:
+            await self.pending_adds[backend.url]
         if not self.ignores_new:
             self.backends.add(backend.url)
 
@@ -59,6 +65,10 @@ class FakeRouter:
         await self._answer()
         if not self.keeps_removed:
             self.backends.discard(backend.url)
+
+    def delay_add(self, url: str) -> asyncio.Future[None]:
+        self.pending_adds[url] = asyncio.get_running_loop().create_future()
+        return self.pending_adds[url]
 
     async def _answer(self) -> None:
         await asyncio.sleep(0)
@@ -98,7 +108,7 @@ class RoutingNode:
     async def reconcile(self, **desired: Desired) -> str:
         """The changes that were requested of the router. `p`, `d`: their desired states from now on."""
         self.set_desired(**{name: DesiredBackend(value, f"is {value.value}") for name, value in desired.items()})
-        await self.reconciler._reconcile()
+        await asyncio.wait_for(self.reconciler._reconcile(), scale(5))
         requests, self.router.requests = sorted(self.router.requests), []
         return " ".join(requests)
 
@@ -225,6 +235,72 @@ async def test_an_ignored_change_is_requested_again_after_growing_delays(
         delays.append(retry.at - now[0])
         now[0] = retry.at
     assert delays == [2.0, 4.0, 8.0, 16.0, 30.0, 30.0, 30.0, 30.0]
+
+
+async def test_a_slow_add_delays_neither_other_changes_nor_the_status(
+    lab: RoutingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(router_reconciler, "MIN_RETRY_DELAY_S", 0.0)
+    lab.start_router("i1")
+    await lab.reconcile(p=ABSENT, d=PRESENT)
+    add = lab.router.delay_add(P)
+    assert await lab.reconcile(p=PRESENT, d=ABSENT) == "+p -d"
+    assert lab.get_states() == {"p": "absent", "d": "draining"}
+    assert await lab.reconcile() == ""
+    assert await lab.reconcile(d=PRESENT) == "+d"
+    assert await lab.reconcile() == ""
+    assert lab.get_states() == {"p": "absent", "d": "serving"}
+    add.set_exception(RouterError("not listed after 5 s"))
+    assert await lab.reconcile() == ""
+    assert lab.status.error == "cannot add rank/p/0: not listed after 5 s"
+    lab.router.pending_adds.clear()
+    assert await lab.reconcile() == "+p"
+
+
+async def test_a_backend_that_stops_during_a_slow_add_is_removed_afterwards(lab: RoutingNode) -> None:
+    lab.start_router("i1")
+    add = lab.router.delay_add(P)
+    assert await lab.reconcile(p=PRESENT, d=ABSENT) == "+p"
+    assert await lab.reconcile(p=ABSENT) == ""
+    add.set_result(None)
+    assert [await lab.reconcile() for _ in range(3)].count("-p") == 1
+    assert lab.router.backends == set()
+
+
+async def test_a_restarted_router_does_not_wait_for_an_earlier_add(lab: RoutingNode) -> None:
+    lab.start_router("i1")
+    add = lab.router.delay_add(P)
+    assert await lab.reconcile(p=PRESENT, d=ABSENT) == "+p"
+    lab.router.pending_adds.clear()
+    lab.start_router("i2")
+    assert await lab.reconcile() == "+p"
+    assert add.cancelled()
+
+
+async def test_a_slow_add_ends_with_the_reconciler(lab: RoutingNode) -> None:
+    lab.start_router("i1")
+    add = lab.router.delay_add(P)
+    await lab.reconcile(p=PRESENT, d=ABSENT)
+    running = asyncio.create_task(lab.reconciler.run())
+    await asyncio.sleep(0)
+    await background.cancel_tasks(running)
+    assert add.cancelled()
+
+
+async def test_a_refusal_is_shown_also_during_the_next_attempt(
+    lab: RoutingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(router_reconciler, "MIN_RETRY_DELAY_S", 0.0)
+    lab.start_router("i1")
+    for _ in range(router_reconciler.REPORTED_REFUSALS):
+        lab.router.delay_add(P).set_exception(RouterBusy("must be idle"))
+        assert await lab.reconcile(p=PRESENT, d=ABSENT) == "+p"
+    add = lab.router.delay_add(P)
+    assert await lab.reconcile() == "+p"
+    assert lab.status.refused_ranks == ("rank/p/0",)
+    add.set_result(None)
+    await lab.reconcile()
+    assert lab.status.refused_ranks == ()
 
 
 async def test_an_error_of_the_router_is_shown(lab: RoutingNode) -> None:

@@ -14,6 +14,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.node import background
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import may_restart_unnoticed
@@ -115,6 +116,7 @@ class RouterReconciler:
         self._registered: set[str] = set()
         self._is_restoring = False
         self._retries: dict[tuple[str, Operation], Retry] = {}
+        self._pending_adds: dict[str, asyncio.Task[str]] = {}
 
     def update_desired_state(self, snapshot: Snapshot) -> None:
         """Evaluate which backends the router should have, and wake the reconcile loop if anything has changed."""
@@ -154,11 +156,14 @@ class RouterReconciler:
 
     async def run(self) -> None:
         """Reconcile when the desired state changes, and at least once per RECONCILE_PERIOD_S."""
-        while True:
-            delay_s = await self._reconcile()
-            await asyncio.sleep(MIN_PERIOD_S)
-            await wait_for_event(self._wake, delay_s)
-            self._wake.clear()
+        try:
+            while True:
+                delay_s = await self._reconcile()
+                await asyncio.sleep(MIN_PERIOD_S)
+                await wait_for_event(self._wake, delay_s)
+                self._wake.clear()
+        finally:
+            await self._cancel_adds()
 
     async def _reconcile(self) -> float:
         """Request the changes that the router's backends need. Return the seconds until the next reconcile."""
@@ -174,6 +179,7 @@ class RouterReconciler:
             self._publish_status(f"router is {router.state.value}")
             return RECONCILE_PERIOD_S
         if router.instance != self._instance:
+            await self._cancel_adds()
             self._reset_observed_state(router.instance)
         # The relay bypasses a router that has an earlier key than the replicas.
         is_bypassed = self._node_state.has_outdated_router and not self._node_state.router_layout.decode
@@ -213,9 +219,9 @@ class RouterReconciler:
         decided = [status for status in self._list_statuses() if status.backend.url in self._desired]
         changes = plan_changes(decided, self._node_state.known_backends, removed_for_s)
         self._is_restoring = False
-        due = [change for change in changes if now >= self._get_retry(change).at]
-        errors = await asyncio.gather(*(self._request_change(client, change) for change in due))
-        error = next(filter(None, errors), "")
+        due = [c for c in changes if now >= self._get_retry(c).at and c.backend.url not in self._pending_adds]
+        is_changing = bool(due or self._pending_adds)
+        error = await self._request_changes(client, due)
         retries = {change.backend.rank: self._get_retry(change) for change in changes}
         refusals = {rank: retry.attempts for rank, retry in retries.items() if retry.is_refused}
         # A refusal has a problem of its own.
@@ -224,7 +230,7 @@ class RouterReconciler:
         elif not changes:
             FAILURES.end(_CHANGE)
         self._publish_status(error, tuple(rank for rank in refusals if refusals[rank] >= REPORTED_REFUSALS))
-        return CONFIRM_PERIOD_S if due else RECONCILE_PERIOD_S
+        return CONFIRM_PERIOD_S if is_changing else RECONCILE_PERIOD_S
 
     def _reset_observed_state(self, instance: str) -> None:
         """Start over with a new instance of the router, which may have no backends or all of them."""
@@ -278,12 +284,37 @@ class RouterReconciler:
     def _get_retry(self, change: BackendChange) -> Retry:
         return self._retries.get((change.backend.url, change.operation), Retry())
 
+    async def _request_changes(self, client: RouterClient, changes: list[BackendChange]) -> str:
+        """Request the changes. Return the first error of a request that has ended, or an empty string.
+
+        An add may wait seconds for a backend that does not respond, so it continues during later reconciles.
+        Otherwise the status would list removed backends as serving, and the router would be blamed for its errors.
+        """
+        adds = self._pending_adds
+        removals = []
+        for change in changes:
+            if change.operation is Operation.ADD:
+                adds[change.backend.url] = asyncio.create_task(self._request_change(client, change))
+            else:
+                removals.append(self._request_change(client, change))
+        errors = await asyncio.gather(*removals)
+        if adds:
+            await asyncio.wait(adds.values(), timeout=CONFIRM_PERIOD_S)
+        errors += [adds.pop(url).result() for url, add in list(adds.items()) if add.done()]
+        return next(filter(None, errors), "")
+
+    async def _cancel_adds(self) -> None:
+        adds, self._pending_adds = self._pending_adds, {}
+        await background.cancel_tasks(*adds.values())
+
     async def _request_change(self, client: RouterClient, change: BackendChange) -> str:
         """Add or remove one backend. Return the error, or an empty string if the router accepted the change."""
         backend = change.backend
         attempts = self._get_retry(change).attempts + 1
         delay_s = compute_backoff(MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S, attempts)
-        self._retries[backend.url, change.operation] = Retry(time.monotonic() + delay_s, attempts)
+        retry = Retry(time.monotonic() + delay_s, attempts)
+        # The last refusal counts until this attempt has ended.
+        self._retries[backend.url, change.operation] = replace(retry, is_refused=self._get_retry(change).is_refused)
         try:
             if change.operation is Operation.ADD:
                 await client.add_backend(backend, ADD_TIMEOUT_S)
@@ -295,10 +326,12 @@ class RouterReconciler:
             if change.operation is Operation.REMOVE:
                 self._observed.draining.discard(backend.url)
             elif isinstance(e, RouterBusy):
-                self._retries[backend.url, change.operation] = replace(self._get_retry(change), is_refused=True)
+                retry = replace(retry, is_refused=True)
                 if attempts >= BUSY_ATTEMPTS:
                     self._restart_behind_relay(backend.rank)
             return f"cannot {change.operation.value} {backend.rank}: {e}"
+        finally:
+            self._retries[backend.url, change.operation] = retry
         return ""
 
     def _restart_behind_relay(self, rank: str) -> None:
