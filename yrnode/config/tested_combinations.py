@@ -27,9 +27,7 @@ class Trait(Enum):
     ASYNC_IN_STAGE = "with load_async in prefill or decode"
     LAYERWISE = "with use_layerwise"
     RECOMPUTE = "with kv_load_failure_policy: recompute"
-    NO_BREAKER = "without the circuit breaker"
-    NO_CACHE_PLUGIN = "without yrnode's cache plug-in"
-    NO_RELAY_PLUGIN = "without the relay's plug-in"
+    """Only of a transfer: with a store, the cache plug-in fails the requests of a failed load under any policy."""
 
 
 @dataclass(frozen=True)
@@ -65,13 +63,6 @@ _SINCE_0_23 = ("0.23", "0.26", "0.30", "0.35")
 TABLE = (
     TableRow(STORE_CONNECTOR, DATASYSTEM, [], _SINCE_0_23, _LOADS),
     TableRow(STORE_CONNECTOR, DATASYSTEM, [Trait.ASYNC], _SINCE_0_23, f"{_ASYNC_LOADS}[breaker]"),
-    TableRow(
-        STORE_CONNECTOR,
-        DATASYSTEM,
-        [Trait.ASYNC, Trait.NO_BREAKER],
-        ["0.23", "0.26", "0.35"],
-        f"{_ASYNC_LOADS}[no-breaker]",
-    ),
     TableRow(_V1, "", [], ["0.18", *_SINCE_0_23], f"{_TRANSFERS}[{_V1}-glm5]"),
     TableRow(_V1, "", [Trait.HYBRID_MODEL], ["0.35"], f"{_TRANSFERS}[{_V1}-hybrid]"),
     TableRow(_HYBRID, "", [], _SINCE_0_23, f"{_TRANSFERS}[{_HYBRID}-glm5]"),

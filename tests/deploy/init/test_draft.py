@@ -167,7 +167,7 @@ def test_blocks_are_copied_directly_unless_the_guide_tunes_the_copies(words, pol
         *(({"release": release}, True) for release in ("0.23.0.post1", "0.26.0rc1", "0.30.0rc2", "0.35.0rc1")),
         *(({"release": release}, False) for release in ("", "0.1.dev1+g1234567", "0.28.0", "0.40.0")),
         ({"words": with_store("yuanrong")}, False),
-        ({"words": "VLLM_PLUGINS=ascend vllm serve /m"}, False),
+        ({"words": "VLLM_PLUGINS=ascend vllm serve /m"}, True),
     ],
 )
 def test_replicas_load_asynchronously_only_where_that_is_tested(changes, is_async):

@@ -86,15 +86,9 @@ def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins
     assert words in problem.message
 
 
-@pytest.mark.parametrize(
-    ("changes", "name", "words"),
-    [
-        ({"version": "0.22.1rc1"}, "failed cache loads", "on vllm-ascend 0.22.1rc1"),
-        ({"version": "0.23.0", "caller": "", "VLLM_PLUGINS": ""}, "circuit breaker", "add yrnode_cache"),
-    ],
-)
-def test_the_checks_together_give_one_warning_for_what_is_not_tested(tmp_path, changes, name, words):
-    context = install_ascend(tmp_path, **changes)
+def test_the_checks_together_give_one_warning_for_what_is_not_tested(tmp_path):
+    context = install_ascend(tmp_path, version="0.22.1rc1")
+    name, words = "failed cache loads", "on vllm-ascend 0.22.1rc1"
     for stage in (Stage.LAUNCH, Stage.QUERY):
         found = [finding for _, check in host_checks.list_checks(stage) for finding in check(context)]
         assert [(f.name, words in f.line) for f in found if f.severity == "warning"] == [(name, True)]

@@ -23,6 +23,7 @@ STORE = {
     "kv_role": "kv_both",
     "kv_connector_extra_config": {"backend": "yuanrong"},
 }
+RECEIVER = {"kv_connector": "MooncakeConnectorV1", "kv_role": "kv_consumer"}
 HYBRID = {"layer_types": ["linear_attention", "full_attention"]}
 EMBEDDING = {"architectures": ["XLMRobertaModel"]}
 
@@ -68,30 +69,28 @@ def get_subject(warning):
 @pytest.mark.parametrize(
     ("group", "is_named"),
     [
-        (with_store(), False),
-        (with_store("recompute"), True),
-        (with_store("recompute") | {"args": {"no-async-scheduling": True}}, True),
-        (with_store("recompute", load_async=True), True),
-        (with_flag(STORE), False),
-        (with_flag(json.dumps(STORE | RECOMPUTE)), True),
-        ({"args": {f"kv_transfer_config.{k}": v for k, v in (STORE | RECOMPUTE).items()}}, True),
-        (with_flag(nest(nest(STORE)) | RECOMPUTE), True),
-        (with_flag(nest(STORE | RECOMPUTE)), False),
-        (with_flag(STORE | RECOMPUTE | {"kv_role": "kv_consumer"}), False),
+        (with_store("recompute"), False),
+        (with_store("recompute", load_async=True), False),
+        (with_flag(nest(nest(STORE)) | RECOMPUTE), False),
+        (with_flag(RECEIVER), False),
+        (with_flag(json.dumps(RECEIVER | RECOMPUTE)), True),
+        ({"args": {f"kv_transfer_config.{k}": v for k, v in (RECEIVER | RECOMPUTE).items()}}, True),
+        (with_flag(nest(nest(RECEIVER)) | RECOMPUTE), True),
+        (with_flag(nest(RECEIVER | RECOMPUTE)), False),
+        (with_flag(RECEIVER | RECOMPUTE | {"kv_role": "kv_producer"}), False),
     ],
 )
-def test_recompute(tmp_path, group, is_named):
+def test_recompute_is_named_only_for_a_transfer(tmp_path, group, is_named):
     warning = check_replica(tmp_path, group)
     assert bool(warning) == is_named
     if warning:
         assert "set kv_load_failure_policy: fail" in warning.advice
-        assert (warning.name, warning.advises_against_cache) == ("failed cache loads", False)
+        assert (warning.name, warning.advises_against_cache) == ("connectors", False)
 
 
 @pytest.mark.parametrize(
     ("group", "cure"),
     [
-        (with_store("recompute"), "set kv_load_failure_policy: fail"),
         (with_store(load_async=True), "remove load_async"),
         (with_store(use_layerwise=True), "remove use_layerwise"),
     ],
@@ -113,7 +112,7 @@ def test_a_model_that_cannot_be_read_is_not_called_tested(tmp_path, monkeypatch,
 
 def test_the_config_file_counts_unless_a_flag_overrides_it(tmp_path):
     file = tmp_path / "vllm.yaml"
-    file.write_text(json.dumps({"kv_transfer_config": STORE | RECOMPUTE}))
+    file.write_text(json.dumps({"kv_transfer_config": RECEIVER | RECOMPUTE}))
     group = {"args": {"config": str(file)}}
     assert "recompute" in check_replica(tmp_path, group).message
     assert check_replica(tmp_path, group | with_store()) is None
@@ -171,14 +170,9 @@ def test_what_needs_no_warning(tmp_path, group, model, release):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_rank_without_the_cache_plugin(tmp_path, is_async):
-    warning = check_replica(tmp_path, with_store(load_async=is_async) | {"env": {"VLLM_PLUGINS": "ascend"}})
-    assert (warning.name, warning.advice) == ("circuit breaker", "add yrnode_cache to VLLM_PLUGINS")
-
-
-def test_synchronous_loads_need_the_breaker(tmp_path):
-    warning = check_replica(tmp_path, with_store(), datasystem=", breaker: {enabled: false}")
-    assert get_subject(warning) == f"{DATASYSTEM} without the circuit breaker"
+def test_neither_a_list_of_plugins_nor_the_breaker_matters(tmp_path, is_async):
+    group = with_store(load_async=is_async) | {"env": {"VLLM_PLUGINS": "ascend"}}
+    assert check_replica(tmp_path, group, datasystem=", breaker: {enabled: false}") is None
 
 
 def check_stages(directory, connectors, router="kind: relay", release="0.23.0", **keys):
@@ -197,7 +191,6 @@ def check_stages(directory, connectors, router="kind: relay", release="0.23.0", 
 
 V1 = {"mooncake": {"connector": "MooncakeConnectorV1"}}
 PROXY = "kind: ascend-proxy, script: /proxy.py"
-WITHOUT_PLUGIN = "MooncakeConnectorV1 without the relay's plug-in"
 
 
 @pytest.mark.parametrize(
@@ -207,8 +200,7 @@ WITHOUT_PLUGIN = "MooncakeConnectorV1 without the relay's plug-in"
         (V1, {"release": "0.18.0"}, ""),
         (V1, {"router": f"{PROXY}, relay: true"}, ""),
         (V1 | {"ascend_store": {}}, {}, ""),
-        (V1, {"router": PROXY}, WITHOUT_PLUGIN),
-        (V1, {"env": {"VLLM_PLUGINS": "ascend"}}, WITHOUT_PLUGIN),
+        (V1, {"env": {"VLLM_PLUGINS": "ascend"}}, ""),
         (V1, {"release": "0.19.1"}, "MooncakeConnectorV1 on vllm-ascend 0.19.1"),
         (V1 | {"extra": RECOMPUTE}, {}, "MooncakeConnectorV1 with kv_load_failure_policy: recompute (group d)"),
         (V1 | {"ascend_store": {"backend": "mooncake"}}, {}, "the mooncake store (group p)"),

@@ -10,7 +10,6 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import CPU_STORE, KINDS, Connector, ConnectorKind
 from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
-from yrnode.config.layout import resumes_streams
 from yrnode.config.tested_combinations import STORE_CONNECTOR, Combination, Gap, Trait, find_gap, parse_series
 from yrnode.config.vllm_arguments import parse_number
 from yrnode.model.grouping import group_pairs
@@ -23,15 +22,11 @@ from yrnode.programs.vllm.preflight import model_description
 from yrnode.programs.vllm.preflight.model_description import ModelReader, read_model
 from yrnode.programs.vllm.preflight.rank_setup import RankSetup, read_rank_setup
 from yrnode.programs.vllm.preflight.yuanrong_backend import ASCEND
-from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
-from yrnode.programs.vllm.spec.rank_packages import allows_plugin
-from yrnode.programs.vllm.spec.resumption import PACKAGE
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
 # The warning has the name that earlier releases gave to its first cause.
 NAME = "connectors"
 STORE_NAME = "failed cache loads"
-BREAKER_NAME = "circuit breaker"
 QUERY = Query(Path(__file__).with_name("packages_query.py"), "get_package_version")
 _DEFAULT_STORE = "mooncake"
 _SEE_TABLE = "docs/reference/ranks.md lists the tested combinations"
@@ -40,13 +35,10 @@ _CURES = {
     Trait.ASYNC_IN_STAGE: "remove load_async",
     Trait.LAYERWISE: "remove use_layerwise",
     Trait.RECOMPUTE: f"set {FAILURE_POLICY}: fail",
-    Trait.NO_BREAKER: "set datasystem.breaker.enabled: true",
-    Trait.NO_CACHE_PLUGIN: ADD_PLUGIN,
-    Trait.NO_RELAY_PLUGIN: f"set router.kind: relay or router.relay, avoid Ray, and keep {PACKAGE} in VLLM_PLUGINS",
 }
 """The fixes for the traits that a setting removes. The others belong to the model, or to how it fits the NPUs."""
 _UNSAFE_SETTINGS = (Trait.RECOMPUTE, Trait.ASYNC, Trait.ASYNC_IN_STAGE, Trait.LAYERWISE)
-"""They are known to be unsafe without yrnode's plug-in, so they are also named for a connector without a row."""
+"""They have faults in vllm-ascend itself, so they are also named for a connector without a row."""
 
 
 def check_connectors(context: PreflightContext) -> list[Finding]:
@@ -108,7 +100,7 @@ def _list_combinations(cluster: Cluster, setup: RankSetup, read: ModelReader) ->
             str(connector.extra.get("backend", _DEFAULT_STORE)).lower() if connector.name == STORE_CONNECTOR else ""
         )
         traits = _find_rank_traits(cluster, setup, connector, read)
-        traits |= _find_store_traits(cluster, setup, connector) if is_store else _find_transfer_traits(cluster, setup)
+        traits |= _find_store_traits(setup, connector) if is_store else _find_transfer_traits(setup, connector)
         present = frozenset(trait for trait, is_present in traits.items() if is_present)
         yield Combination(connector.name, store, present, setup.release)
 
@@ -118,33 +110,28 @@ def _find_rank_traits(
 ) -> dict[Trait, bool]:
     flags = setup.flags
     model = model_description.describe_served_model(cluster.groups[setup.group].model, flags, read)
-    receives_blocks = not connector.only_transfers or connector.role != "kv_producer"
     return {
         Trait.HYBRID_MODEL: model_description.has_hybrid_cache(model, flags),
         Trait.POOLING_MODEL: model_description.is_pooling(model, flags),
         # With `kv_both`, the last stage of 0.23 does not pass its sampled tokens to the earlier ones.
         Trait.PIPELINE: parse_number(flags.get("pipeline-parallel-size"), 1) > 1,
         Trait.LAYERWISE: bool(connector.extra.get("use_layerwise")),
-        # vLLM's scheduler ignores the policy of a nested connector.
-        Trait.RECOMPUTE: receives_blocks and flags[KV_TRANSFER_KEY].get(FAILURE_POLICY) == "recompute",
     }
 
 
-def _find_store_traits(cluster: Cluster, setup: RankSetup, store: Connector) -> dict[Trait, bool]:
+def _find_store_traits(setup: RankSetup, store: Connector) -> dict[Trait, bool]:
     is_async = bool(store.extra.get("load_async")) and not store.extra.get("use_layerwise")
     is_stage = store.role != "kv_both" or any(connector.only_transfers for connector in setup.connectors)
     return {
         Trait.ASYNC: is_async and not is_stage,
         Trait.ASYNC_IN_STAGE: is_async and is_stage,
-        Trait.NO_BREAKER: not cluster.datasystem.breaker.enabled,
-        Trait.NO_CACHE_PLUGIN: not allows_cache_plugin(setup.env),
     }
 
 
-def _find_transfer_traits(cluster: Cluster, setup: RankSetup) -> dict[Trait, bool]:
-    # Ray starts engines without the plug-in.
-    is_loaded = allows_plugin(PACKAGE, setup.env) and setup.flags.get("data-parallel-backend") != "ray"
-    return {Trait.NO_RELAY_PLUGIN: not (resumes_streams(cluster, setup.group) and is_loaded)}
+def _find_transfer_traits(setup: RankSetup, connector: Connector) -> dict[Trait, bool]:
+    receives_blocks = not connector.only_transfers or connector.role != "kv_producer"
+    # vLLM's scheduler ignores the policy of a nested connector.
+    return {Trait.RECOMPUTE: receives_blocks and setup.flags[KV_TRANSFER_KEY].get(FAILURE_POLICY) == "recompute"}
 
 
 def _is_store(gap: Gap) -> bool:
@@ -174,8 +161,6 @@ def _list_cures(gap: Gap) -> Sequence[str]:
 
 
 def _name_check(gap: Gap) -> str:
-    if Trait.NO_CACHE_PLUGIN in gap.traits:
-        return BREAKER_NAME
     return STORE_NAME if _is_store(gap) else NAME
 
 
