@@ -96,9 +96,8 @@ def test_the_published_backend_needs_only_the_plugin(lab):
         assert "0001-Implement-yuanrong-backend.patch" in found["vllm-ascend"]["advice"]
         return
     assert code == 0, errors
-    _, found, _ = run_check(file.changed({"env.VLLM_PLUGINS": "ascend"}), "--quick")
-    blockers = [finding for finding in found.values() if finding["severity"] == "blocker"]
-    assert [finding["advice"] for finding in blockers] == ["add yrnode_cache to VLLM_PLUGINS"]
+    code, _, errors = run_check(file.changed({"env.VLLM_PLUGINS": "ascend"}), "--quick")
+    assert code == 0, errors
 
 
 def test_an_example_is_accepted_by_its_releases_and_gets_the_cause_of_any_other(lab, tmp_path):

@@ -14,6 +14,10 @@ from tests.support.node import yrnode
 from yrnode.cli.render import NEW_AT_EACH_START
 
 RANK = "rank/serve/0"
+RELAYED = {
+    "env.VLLM_PLUGINS": "ascend",
+    "router": {"node": "n0", "kind": "relay", "groups": ["serve"], "user": "root"},
+}
 
 
 def test_the_text_has_what_is_added_at_the_start_and_nothing_is_created() -> None:
@@ -26,8 +30,9 @@ def test_the_text_has_what_is_added_at_the_start_and_nothing_is_created() -> Non
 
 
 @pytest.mark.long
-def test_a_running_rank_has_exactly_what_is_rendered() -> None:
-    with yrnode(node_file(1), ready=True) as node:
+@pytest.mark.parametrize("changes", [{}, RELAYED], ids=["plain", "relayed"])
+def test_a_running_rank_has_exactly_what_is_rendered(changes: dict[str, object]) -> None:
+    with yrnode(node_file(1).changed(changes), ready=True) as node:
         process = psutil.Process(node.pids()[RANK])
         shown = next(
             c for c in json.loads(node.cli("render", "-o", "json").stdout)["components"] if c["name"] == RANK

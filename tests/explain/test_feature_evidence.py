@@ -198,8 +198,7 @@ async def test_when_the_counts_of_a_breaker_are_a_problem(name, tmp_path, monkey
     [
         (BreakerReport(), None, True, None),
         (None, None, True, "yrnode restart serve"),
-        (None, "ascend", True, "add yrnode_cache"),
-        (None, "", False, "add yrnode_cache"),
+        (None, "ascend", True, "yrnode restart serve"),
         (None, "ascend,yrnode_cache", False, f"yrnode logs {RANK}"),
         (BreakerReport(defect="an unknown scheduler"), None, False, "an unknown scheduler"),
     ],

@@ -110,14 +110,5 @@ async def test_an_earlier_rank_beside_an_equal_replica_is_no_problem(examine):
     assert await examine({}, is_adopted=True) == ("", "")
 
 
-async def test_an_excluded_plugin_has_one_explanation_for_the_keys_and_the_breaker(create_host):  # noqa: F811
-    spec = by_name(create_host(str(FILE.changed(OTHER_MODEL | {"env.VLLM_PLUGINS": "ascend"})), "n0"))[RANK]
-    node = Node()
-    node.components = {RANK: view("rank/serve/0", spec=spec)}
-    await FeatureWatch(node, CacheHistory()).read_ranks()
-    assert node.components[RANK].breaker.defect == node.components[RANK].key_defect != ""
-
-
-async def test_a_rank_that_excludes_the_plugin(examine):
-    for text in await examine(OTHER_MODEL | {"env.VLLM_PLUGINS": "ascend"}):
-        assert "add yrnode_cache to VLLM_PLUGINS" in text
+async def test_a_list_of_plugins_does_not_exclude_the_keys(examine):
+    assert await examine(OTHER_MODEL | {"env.VLLM_PLUGINS": "ascend"}) == await examine(OTHER_MODEL)

@@ -71,10 +71,10 @@ CASES = {
         {},
         set(),
     ),
-    "store": (f"{SERVE} {format_connector(*STORE)}", REMOTE_H2D, {"PYTHONPATH"}),
-    "store in args": (f"{SERVE} {format_connector(*STORE, engine_id='1')}", {}, {"PYTHONPATH"}),
+    "store": (f"{SERVE} {format_connector(*STORE)}", REMOTE_H2D, set()),
+    "store in args": (f"{SERVE} {format_connector(*STORE, engine_id='1')}", {}, set()),
     "pair": (PAIR, {}, set()),
-    "relay": (SERVE, RELAY, {"--middleware", "PYTHONPATH"}),
+    "relay": (SERVE, RELAY, {"--middleware"}),
     "default of API servers": (f"{SERVE} -dp 2", {"groups.serve.args": REMOVED}, {"--api-server-count"}),
     "default of Mooncake": (PAIR, {"groups.prefill.kv_connector.mooncake.use_ascend_direct": REMOVED}, {DIRECT}),
     "loopback": (SERVE, {"nodes.n0.address": "127.0.0.1"}, {"--host"}),
@@ -144,7 +144,7 @@ def find_pattern(name, table):
 def test_a_launched_rank_has_exactly_the_listed_changes(shell, script, changes, expected):
     Path(SCRIPT).write_text(script)
     names = list_further_changes(shell, import_host(shell, changes))
-    in_all_cases = set().union(*AT_EACH_START) - {"PYTHONPATH"}
+    in_all_cases = set().union(*AT_EACH_START)
     assert {find_pattern(name, AT_EACH_START) or name for name in names} == expected | in_all_cases
 
 

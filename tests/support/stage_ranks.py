@@ -245,7 +245,7 @@ class StageRank:
 
 def _import_copy(directory, source):
     name = f"rank_{uuid.uuid4().hex}"
-    write_package_files(directory / "python", build_package_files(source, name, None))
+    write_package_files(directory / "python", build_package_files(source, name))
     settings = {"group": "", "model": "m", "revision": "", "run_dir": str(directory)}
     (directory / "resumption.json").write_text(json.dumps(settings))
     sys.path.append(str(directory / "python"))

@@ -33,6 +33,8 @@ from yrnode.programs.base.spec.inherited_variables import describe_unexported_va
 from yrnode.programs.base.spec.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
+from yrnode.programs.vllm.spec.plugins import choose_plugin_variables
+from yrnode.programs.vllm.spec.resumption import choose_middleware_arguments
 from yrnode.programs.vllm.spec.vllm_watchdog import choose_watchdog_arguments
 from yrnode.telemetry.log import escape_control_characters
 
@@ -120,9 +122,14 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "after": [other.name for other in specs if spec.starts_after(other) or spec.has_part(other)]
             + services.get(spec.group, []),
         }
-        for spec in map(_hide_command_secrets, specs)
+        for spec in map(_hide_command_secrets, map(_add_plugins, specs))
     ]
     return {"node": node, "components": components}
+
+
+def _add_plugins(spec: ComponentSpec) -> ComponentSpec:
+    """Add the variables of the plug-ins, so that those which they extend are shown once, with their final value."""
+    return replace(spec, env={**spec.env, **choose_plugin_variables(spec)})
 
 
 def _hide_command_secrets(spec: ComponentSpec) -> ComponentSpec:
@@ -151,7 +158,7 @@ def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> Addit
     mark = f"{cluster.cluster}/{node}/{spec.name}/{NEW_AT_EACH_START}"
     marks = InstanceMarks(mark, str(get_node_directories(cluster, node).state_dir), NEW_AT_EACH_START)
     return {
-        "argv": list(choose_watchdog_arguments(spec)),
+        "argv": [*choose_watchdog_arguments(spec), *choose_middleware_arguments(spec)],
         "env": marks.to_environment() | choose_compile_variables(spec),
     }
 

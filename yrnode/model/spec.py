@@ -181,7 +181,7 @@ class ComponentSpec:
     stack_dir: Path | None = None
     """The directory for a rank's stack dumps. None if the cluster file has its own setting for them."""
     resumption: Mapping[str, str] = field(default_factory=dict)
-    """For a rank behind a relay: the settings of the part that runs inside vLLM."""
+    """For a rank behind a relay: the settings of the middleware inside vLLM."""
     hands_off: bool = False
     """It is a prefill or decode rank behind `kind: relay`, and cannot serve without that part."""
     cache_plugin: Mapping[str, Any] = field(default_factory=dict)

@@ -170,9 +170,12 @@ def test_only_a_death_in_it_keeps_it_off_for_a_day(tmp_path, marker, fault, is_o
     )
     (tmp_path / marker).write_text("a failed test")
     assert [bool(resumption.prepare_resumption(spec, cause)) for cause in (fault, None)] == [is_on] * 2
+    assert (tmp_path / switch.SETTINGS_FILE).exists() == is_on
+    resumption.write_package(spec)
     for path in tmp_path.rglob("*"):
         os.utime(path, (0, 0))
     assert resumption.prepare_resumption(spec, None)
+    resumption.write_package(spec)
     assert {path.stat().st_mtime for path in tmp_path.rglob("*.py")} == {0}
 
 

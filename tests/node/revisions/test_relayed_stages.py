@@ -123,7 +123,6 @@ def test_the_middleware_stays_while_resumption_is_off(tmp_path):
     spec = replace(TwoRevisions({}, STAGES).state.components["rank/p/0"].spec, working_dir=tmp_path)
     assert "--middleware" in resumption.prepare_resumption(spec, Cause(Reason.EXITED, "", resumption.PACKAGE))
     assert resumption.read_off_reason(tmp_path) == resumption.DIED
-    assert ":register" in next(tmp_path.rglob("entry_points.txt")).read_text()
     assert json.loads((tmp_path / switch.SETTINGS_FILE).read_text())["run_dir"] in map(str, spec.stale_paths)
 
 

@@ -37,7 +37,7 @@ def check_installation(directory, python, env):
         ("", {}, "OK", "has the names"),
         ("add_request_async", {}, "BLOCKER", "is missing add_request_async.*ascend-proxy"),
         ("core_engines", {}, "WARNING", "is missing core_engines.*timeout"),
-        ("", {"VLLM_PLUGINS": "ascend"}, "WARNING", "excludes yrnode_resumption"),
+        ("", {"VLLM_PLUGINS": "ascend"}, "OK", "has the names"),
     ],
 )
 def test_the_source_is_searched(tmp_path, renamed, env, severity, text):

@@ -67,23 +67,9 @@ NEWER_BACKEND = (
 )
 
 
-@pytest.mark.parametrize("env", [{}, {"VLLM_PLUGINS": "ascend,yrnode_cache"}])
+@pytest.mark.parametrize("env", [{}, {"VLLM_PLUGINS": "ascend"}])
 def test_what_the_plugin_bridges_is_no_problem(tmp_path, env):
     assert list_problems(install_ascend(tmp_path, NEWER_BACKEND, **env)) == []
-
-
-@pytest.mark.parametrize(
-    ("backend", "caller", "plugins", "severity", "words"),
-    [
-        (BACKEND, CALLER, "ascend", "blocker", "unexpected keyword argument 'lazy_init'"),
-        (NEWER_BACKEND, "", "ascend, yrnode_cache", "blocker", "batch_is_exist"),
-    ],
-    ids=["keyword", "methods"],
-)
-def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins, severity, words):
-    (problem,) = list_problems(install_ascend(tmp_path, backend, caller, VLLM_PLUGINS=plugins))
-    assert (problem.severity, problem.advice) == (severity, "add yrnode_cache to VLLM_PLUGINS")
-    assert words in problem.message
 
 
 def test_the_checks_together_give_one_warning_for_what_is_not_tested(tmp_path):

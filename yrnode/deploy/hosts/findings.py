@@ -18,7 +18,6 @@ from yrnode.programs import node_differences
 from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.programs.datasystem import preflight_client
 from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backend
-from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN
 
 MAX_DIFFERENCES = 5
 """The most differences that are shown for one node. A wrong model has hundreds."""
@@ -72,8 +71,6 @@ def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
 def _advise(finding: Finding, machine: StagedMachine) -> Finding:
     subject = finding.missing_key or finding.name
     advice = finding.advice
-    if advice == ADD_PLUGIN:
-        return finding
     if subject in _SOURCES and finding.was_searched:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)

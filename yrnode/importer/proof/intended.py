@@ -107,11 +107,6 @@ def _follows_from_relay(difference: SettingDifference, facts: ScriptFacts) -> bo
     return True
 
 
-def _adds_middleware(difference: SettingDifference, facts: ScriptFacts) -> bool:
-    own = (difference.new or "").rpartition(":")[0]
-    return facts.relay_port is not None and own == (difference.old or "")
-
-
 def _is_added_as(*values: str) -> Callable[[SettingDifference, ScriptFacts], bool]:
     return lambda difference, _: difference.old is None and difference.new in values
 
@@ -332,9 +327,6 @@ INTENDED = (
         ("--host", "--port", "--max-retries", "--disable-retries", "--disable-circuit-breaker"),
         _follows_from_relay,
         "a proxy behind the relay listens on loopback or on another port, and leaves all retries to the relay",
-    ),
-    IntendedDifference(
-        (VLLM,), ("PYTHONPATH",), _adds_middleware, "behind the relay, it ends with the folder of the middleware"
     ),
     IntendedDifference(
         (COMMAND,),

@@ -26,8 +26,8 @@ AT_EACH_START: dict[tuple[str, ...], str] = {
         "added if vLLM is installed without bytecode, which is then kept in `restarts.compile_dir`"
     ),
     ("PYTHONPATH",): (
-        "with the datasystem, it begins with the plug-in for the cache's circuit breaker, and with the datasystem's "
-        "client if `yrnode deploy` has copied that"
+        "it gets the folders of yrnode's plug-ins, and the datasystem's client if `yrnode deploy` has copied that. "
+        "If `VLLM_PLUGINS` is set, their names are appended to it"
     ),
     ("YRNODE_*",): "added, so that yrnode recognizes the rank's processes, also after its own restart",
     (*IMAGE_VARIABLES, OUTER_VARIABLES): (
@@ -40,7 +40,7 @@ AT_EACH_START: dict[tuple[str, ...], str] = {
 """The changes that a start makes to a rank. They depend on the host."""
 
 IN_OTHER_FILES: dict[tuple[str, ...], str] = {
-    ("--middleware", "PYTHONPATH"): "with `router.relay`: a middleware and a plugin are added, which resume streams",
+    ("--middleware",): "behind the relay: a middleware is added, which resumes streams",
     ("--api-server-count",): (
         "with `mode: headless` or `hybrid`: 1, because only one API server can count all requests. "
         "An import keeps the script's number"

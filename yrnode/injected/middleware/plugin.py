@@ -29,7 +29,7 @@ def register() -> None:
 def reaches_engines(vllm_config: Any) -> bool:
     """Return whether the engines have loaded this plug-in.
 
-    `VLLM_PLUGINS` may exclude the plug-in, and Ray starts engines without it.
+    A wrapper of `vllm` may exclude it. Engines in Ray have at most the copy of Ray's daemon, with other settings.
     """
     return _REGISTERED.is_set() and vllm_config.parallel_config.data_parallel_backend != "ray"
 

@@ -23,7 +23,7 @@ from yrnode.model.versions import FIFTH_VERSION, SIXTH_VERSION
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
-from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin, has_own_keys, read_breaker_report
+from yrnode.programs.vllm.spec.cache_breaker import has_own_keys, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features
 from yrnode.util.threads import Lane
 
@@ -58,8 +58,6 @@ class _WatchedRank:
 
     def _explain_missing(self, spec: ComponentSpec, part: str, added_in: str) -> str:
         """Return why the rank lacks this part of the cache plug-in, with the remedy."""
-        if not allows_cache_plugin(spec.env):
-            return f"VLLM_PLUGINS excludes the cache plug-in; {ADD_PLUGIN}"
         if self.is_adopted:
             return f"it was started without {part}, as before yrnode {added_in}; run: yrnode restart {spec.group}"
         return f"the plug-in {PLUGIN} has not added {part}; for the cause: yrnode logs {spec.name}"

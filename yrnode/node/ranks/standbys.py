@@ -25,8 +25,8 @@ from yrnode.process.standby import Standby
 from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 from yrnode.programs.vllm.logs.engine_errors import find_last_exception
-from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
+from yrnode.programs.vllm.spec.plugins import prepare_plugins
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
 from yrnode.util import threads
 
@@ -115,7 +115,7 @@ class Standbys:
         if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
             return
         self._attempted[rank] = attempt
-        spec = replace(spec, env={**spec.env, **choose_compile_variables(spec), **prepare_cache_plugin(spec)})
+        spec = replace(spec, env={**spec.env, **choose_compile_variables(spec), **prepare_plugins(spec)})
         if change := standby.describe_change(spec):
             standby.end_process(change)
         if standby.record is None and (problem := _start_standby(standby, spec, snapshot)):

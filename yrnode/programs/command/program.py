@@ -11,7 +11,7 @@ from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.command import service_checks, service_spec
 from yrnode.programs.command.rollout import ROLLOUT
-from yrnode.programs.vllm.lifecycle.devices import DeviceHooks
+from yrnode.programs.vllm.lifecycle.group_members import GroupMemberHooks
 
 CHECKS = (
     replace(PROCESS, added_in=SECOND_VERSION),
@@ -29,6 +29,6 @@ PROGRAM = Program(
     explain_exit=explain_by_last_message,
     checks=CHECKS,
     list_executables=service_spec.list_executables,
-    # A service that runs a part of a rank waits for its NPUs, as a rank does.
-    create_hooks=DeviceHooks,
+    # A service that runs a part of a rank waits for its NPUs and gets the plug-ins, as a rank does.
+    create_hooks=GroupMemberHooks,
 )

@@ -36,7 +36,7 @@ class BlockReleaseCheck(RankCheck):
             except (aiohttp.ClientError, asyncio.TimeoutError) as e:
                 return not_tested(f"its server does not respond: {describe_request_error(e)}")
             if status != 200:
-                return fail(f"its engine is missing the plug-in {PACKAGE} (see VLLM_PLUGINS), {_COST}")
+                return fail(f"its engine is missing the plug-in {PACKAGE}, {_COST}")
             self._has_plugin = True
         peers = self.shared.list_handoff_peers(self.params["group"]) if self.params["is_prefill"] else ()
         errors = await asyncio.gather(*(self._reach(peer.url) for peer in peers if peer.url not in self._reached))

@@ -16,10 +16,9 @@ from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.instance import Instance
 from yrnode.process.paths import open_regular
 from yrnode.programs.base.hooks import HookContext
-from yrnode.programs.vllm.lifecycle.devices import DeviceHooks
+from yrnode.programs.vllm.lifecycle.group_members import GroupMemberHooks
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
 from yrnode.programs.vllm.logs.error_records import STARTED_MARK
-from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.resumption import prepare_resumption
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
@@ -31,7 +30,7 @@ _EXPERT_KEY_SUFFIX = "_experts"
 """Each family of models has a key of its own for their number, such as `num_experts` or `n_routed_experts`."""
 
 
-class RankHooks(DeviceHooks):
+class RankHooks(GroupMemberHooks):
     # On SIGTERM, a worker of vllm-ascend uninstalls its static kernels.
     kill_delay_s = 2.0
 
@@ -46,10 +45,11 @@ class RankHooks(DeviceHooks):
         fault = self._view.last_fault
         self._extra_arguments += prepare_resumption(self._view.spec, fault.cause if fault else None)
         group = self._context.node_state.groups.get(self._view.restart_unit)
-        compile_env = prepare_compile_dir(self._view.spec, group is not None and must_recompile(group.record))
-        self._extra_env = {**compile_env, **prepare_cache_plugin(self._view.spec)}
+        self._extra_env = prepare_compile_dir(self._view.spec, group is not None and must_recompile(group.record))
+        super().prepare_files()
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
+        spec = super().complete_spec(spec)
         return replace(spec, argv=(*spec.argv, *self._extra_arguments), env={**spec.env, **self._extra_env})
 
     def observe_instance(self, instance: Instance) -> None:

@@ -5,17 +5,13 @@ The source is searched, because an engine is needed to run the hook. The check `
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection
-from dataclasses import replace
 from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
-from yrnode.programs.vllm.spec.rank_packages import allows_plugin
-from yrnode.programs.vllm.spec.resumption import PACKAGE
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, group_by_installation
 
 NAME = "handoff"
@@ -40,17 +36,9 @@ _COST = "so the blocks of cancelled requests wait for the connector's timeout"
 
 
 def check_handoff_hook(context: PreflightContext) -> list[Finding]:
-    ranks = [_remove_own_package(rank) for rank in context.select_specs("rank") if rank.hands_off]
+    ranks = [rank for rank in context.select_specs("rank") if rank.hands_off]
     batches = group_by_installation(rank for rank in ranks if FAKE_MODULE not in rank.program)
     return list(dict.fromkeys(_check_installation(batch[0]) for batch in batches))
-
-
-def _remove_own_package(rank: ComponentSpec) -> ComponentSpec:
-    """Return the rank without yrnode's package in its PYTHONPATH.
-
-    Each rank has a copy of it, and would count as an installation of its own.
-    """
-    return replace(rank, env={**rank.env, "PYTHONPATH": rank.env["PYTHONPATH"].rpartition(os.pathsep)[0]})
 
 
 def _check_installation(rank: ComponentSpec) -> Finding:
@@ -61,8 +49,6 @@ def _check_installation(rank: ComponentSpec) -> Finding:
         return Finding.warning(NAME, str(e), "the source of vLLM", "see bin.vllm, and run it yourself")
     if missing:
         return _describe_missing(missing)
-    if not allows_plugin(PACKAGE, rank.env):
-        return Finding.warning(NAME, f"VLLM_PLUGINS excludes {PACKAGE}, {_COST}", advice="add it to that variable")
     if missing is None:
         return Finding.not_applicable(NAME, "the source of vLLM was not found; each start tests the handoff")
     return Finding.ok(NAME, "vLLM has the names that the relay's hook uses")

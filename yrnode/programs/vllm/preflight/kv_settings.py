@@ -16,7 +16,6 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.coupling import resolve_coupled_groups
 from yrnode.policy.revisions.key_collisions import RENAME_MODEL, describe_key_collisions, find_key_collisions
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
-from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.datasystem_client import ADDRESS_VARIABLE, FILE_VARIABLE
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
@@ -138,14 +137,10 @@ def check_npu_copy(context: PreflightContext) -> list[Finding]:
 
 def check_block_keys(context: PreflightContext) -> list[Finding]:
     """Warn of groups that have the same keys for different blocks, because they run without the cache plug-in."""
-    remedies = {
-        rank.group or "": ADD_PLUGIN if rank.cache_plugin else RENAME_MODEL
-        for rank in context.select_specs("rank")
-        if not (rank.cache_plugin and allows_cache_plugin(rank.env))
-    }
-    layouts = build_group_layouts(context.host.cluster) if remedies else {}
+    groups = dict.fromkeys(rank.group or "" for rank in context.select_specs("rank") if not rank.cache_plugin)
+    layouts = build_group_layouts(context.host.cluster) if groups else {}
     return [
-        Finding.warning(BLOCK_KEYS, f"group {group} {describe_key_collisions(collisions)}", advice=remedy)
-        for group, remedy in remedies.items()
+        Finding.warning(BLOCK_KEYS, f"group {group} {describe_key_collisions(collisions)}", advice=RENAME_MODEL)
+        for group in groups
         if (collisions := find_key_collisions(group, layouts))
     ]

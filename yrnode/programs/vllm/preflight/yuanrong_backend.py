@@ -18,7 +18,6 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import backend_source, npus
-from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
@@ -74,7 +73,6 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
 
 
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
-    has_plugin = allows_cache_plugin(ranks[0].env)
     python = find_python_command(ranks[0].program, ranks[0].env)
     if not python:
         return [Finding.not_applicable(ASCEND, "the Python of bin.vllm is not known")]
@@ -82,16 +80,16 @@ def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec
     try:
         installed = InstalledBackend(**run_query(QUERY, python, ranks[0]))
         return [
-            _evaluate_ascend(installed, npus.has_npus(context), has_plugin),
+            _evaluate_ascend(installed, npus.has_npus(context)),
             _evaluate_sdk(installed),
-            *_evaluate_pair(installed, remote_h2d, has_plugin),
+            *_evaluate_pair(installed, remote_h2d),
         ]
     except (NoResult, SyntaxError) as e:
         advice = f"run yourself: {shlex.join(python)} -c 'import {SDK}'"
         return [Finding.warning(ASCEND, f"its yuanrong backend could not be checked: {e}", "", advice).as_unchecked()]
 
 
-def _evaluate_ascend(installed: InstalledBackend, has_npus: bool, has_plugin: bool) -> Finding:
+def _evaluate_ascend(installed: InstalledBackend, has_npus: bool) -> Finding:
     version = installed.versions.get(ASCEND) or "unknown version"
     if not installed.package:
         if not has_npus:
@@ -103,16 +101,14 @@ def _evaluate_ascend(installed: InstalledBackend, has_npus: bool, has_plugin: bo
             f"openYuanrong's deployment guide, and apply them with git am to the source of {installed.package}"
         )
         return Finding.blocker(ASCEND, f"{version}: no yuanrong backend", "yuanrong_backend.py in it", advice)
-    rejected = backend_source.list_rejected_keywords(installed.caller_source, installed.source)
-    unbridged = [keyword for keyword in rejected if keyword != bridge.LAZY_INIT]
-    if has_plugin or unbridged:
-        rejected = unbridged
+    keywords = backend_source.list_rejected_keywords(installed.caller_source, installed.source)
+    rejected = [keyword for keyword in keywords if keyword != bridge.LAZY_INIT]
     if not rejected:
         return Finding.ok(ASCEND, f"{version}, with the yuanrong backend")
     error = f"{backend_source.BACKEND_CLASS}.__init__() got an unexpected keyword argument '{rejected[0]}'"
     message = f"{version}: every engine fails after it has loaded the weights: {error}"
     needed = "a yuanrong backend that takes the arguments of its caller"
-    advice = f"correct {installed.file}, or install a different vllm-ascend" if unbridged else ADD_PLUGIN
+    advice = f"correct {installed.file}, or install a different vllm-ascend"
     return Finding.blocker(ASCEND, message, needed, advice)
 
 
@@ -125,11 +121,10 @@ def _evaluate_sdk(installed: InstalledBackend) -> Finding:
     return Finding.ok(SDK, installed.versions.get(SDK_DISTRIBUTION) or "unknown version", needed)
 
 
-def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool, has_plugin: bool) -> Iterator[Finding]:
+def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool) -> Iterator[Finding]:
     missing = backend_source.list_missing_features(installed.source, installed.client) if installed.client else []
     bridged = {added for added, needed in _BRIDGED_METHODS.items() if needed in installed.client}
-    if has_plugin:
-        missing = [feature for feature in missing if feature.name not in bridged]
+    missing = [feature for feature in missing if feature.name not in bridged]
     certain = [feature for feature in missing if feature.user in _EFFECTS]
     if not certain and not (missing and remote_h2d):
         return
@@ -139,6 +134,4 @@ def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool, has_plugin: bo
     sdk = installed.versions.get(SDK_DISTRIBUTION) or "of unknown version"
     message = f"vllm-ascend {ascend} uses {names}, which datasystem {sdk} does not have: {effect}"
     advice = "install such a datasystem for ranks and workers, or change vllm-ascend"
-    if all(feature.name in bridged for feature in certain or missing):
-        advice = ADD_PLUGIN
     yield (Finding.blocker if certain else Finding.warning)(PAIR, message, f"a datasystem with {names}", advice)

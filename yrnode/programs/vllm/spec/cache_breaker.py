@@ -18,15 +18,9 @@ from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.spec.key_format import hash_file_settings
-from yrnode.programs.vllm.spec.rank_packages import (
-    allows_plugin,
-    build_package_files,
-    read_rank_file,
-    write_package_files,
-)
+from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
-ADD_PLUGIN = f"add {PLUGIN} to VLLM_PLUGINS"
 _FOLDER = "cache-plugin"
 _MAX_STATE_BYTES = 1 << 20
 
@@ -48,8 +42,9 @@ def add_cache_plugin(
     return replace(spec, cache_plugin=asdict(settings))
 
 
-def allows_cache_plugin(env: Mapping[str, str]) -> bool:
-    return allows_plugin(PLUGIN, env)
+def choose_cache_variables(spec: ComponentSpec) -> dict[str, str]:
+    paths = (str(spec.working_dir / _FOLDER), spec.env.get("PYTHONPATH"))
+    return {"PYTHONPATH": os.pathsep.join(filter(None, paths))} if spec.cache_plugin else {}
 
 
 def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
@@ -60,11 +55,11 @@ def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
     files = build_plugin_files({**spec.cache_plugin, "file_digest": hash_file_settings(spec.argv)})
     with use_rights_of(spec.account):
         write_package_files(directory, files)
-    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(directory), spec.env.get("PYTHONPATH"))))}
+    return choose_cache_variables(spec)
 
 
 def build_plugin_files(settings: Mapping[str, Any]) -> dict[str, str]:
-    return build_package_files(cache_plugin, PLUGIN, "plugin") | {f"{PLUGIN}/{SETTINGS_FILE}": json.dumps(settings)}
+    return build_package_files(cache_plugin, PLUGIN) | {f"{PLUGIN}/{SETTINGS_FILE}": json.dumps(settings)}
 
 
 def has_own_keys(spec: ComponentSpec) -> bool:

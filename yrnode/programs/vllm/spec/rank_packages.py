@@ -14,21 +14,15 @@ from yrnode.process.paths import create_file, open_regular
 _MAX_FILE_BYTES = 1 << 16
 
 
-def build_package_files(source: ModuleType, name: str, plugin_module: str | None) -> dict[str, str]:
-    """Return the files of the copy by their relative paths. vLLM calls `register` of `plugin_module`."""
+def build_package_files(source: ModuleType, name: str) -> dict[str, str]:
+    """Return the files of the copy by their relative paths. vLLM calls `register` of its module `plugin`."""
     files = {}
     for module in (*Path(source.__path__[0]).glob("*.py"), Path(hooks.__file__)):
         text = module.read_text("utf-8").replace(hooks.__name__, f"{name}.hooks")
         files[f"{name}/{module.name}"] = text.replace(source.__name__, name)
-    entry_points = f"[vllm.general_plugins]\n{name} = {name}.{plugin_module}:register\n" if plugin_module else ""
     files[f"{name}-1.dist-info/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n"
-    files[f"{name}-1.dist-info/entry_points.txt"] = entry_points
+    files[f"{name}-1.dist-info/entry_points.txt"] = f"[vllm.general_plugins]\n{name} = {name}.plugin:register\n"
     return files
-
-
-def allows_plugin(name: str, env: Mapping[str, str]) -> bool:
-    """Whether vLLM may load the plug-in. If `VLLM_PLUGINS` is set, vLLM loads only the plug-ins that it names."""
-    return name in env.get("VLLM_PLUGINS", name).split(",")
 
 
 def write_package_files(directory: Path, files: Mapping[str, str], *, replaces_all: bool = False) -> None:

@@ -1,9 +1,11 @@
-"""Put `yrnode/injected/middleware/` into a rank behind a relay, and keep it off after it has ended a server."""
+"""Put `yrnode/injected/middleware/` into a rank, and keep resumption off after it has ended a server.
+
+Every rank loads the package as a plug-in, which guards its transfers. Behind a relay, it is also a middleware.
+"""
 
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -37,36 +39,50 @@ HANDOFF_DIED_FILE = "handoff.died"
 MAX_DEATHS = 2
 """A single one may have another cause, such as a killed engine or the end of another rank of the group."""
 DIED = "a server has died in it"
-_FOLDER = "python"
 _ENDED_BY_ITSELF = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT)
 
 
 def add_resumption(spec: ComponentSpec, model: str, args: Mapping[str, Any], run_dir: Path) -> ComponentSpec:
-    path = os.pathsep.join(filter(None, (spec.env.get("PYTHONPATH"), str(spec.working_dir / _FOLDER))))
     settings = {
         "group": spec.group or "",
         "model": model,
         "revision": str(args.get("revision", "")),
         "run_dir": str(run_dir),
     }
-    return replace(spec, env=rust_frontend.turn_off(spec.env) | {"PYTHONPATH": path}, resumption=settings)
+    return replace(spec, env=rust_frontend.turn_off(spec.env), resumption=settings)
+
+
+def get_package_dir(spec: ComponentSpec) -> Path:
+    return spec.working_dir / "python"
+
+
+def write_package(spec: ComponentSpec, *, replaces_all: bool = False) -> None:
+    files = build_package_files(middleware, PACKAGE)
+    with use_rights_of(spec.account):
+        write_package_files(get_package_dir(spec), files, replaces_all=replaces_all)
+
+
+def choose_middleware_arguments(spec: ComponentSpec) -> tuple[str, ...]:
+    return ("--middleware", f"{PACKAGE}.middleware.Resumption") if spec.resumption else ()
 
 
 def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, ...]:
-    """Write the files for a start, and return its further arguments. `fault`: of the previous instance."""
+    """Configure the middleware for a start, and return its arguments. `fault`: of the previous instance."""
+    directory = spec.working_dir
+    (directory / switch.SETTINGS_FILE).unlink(missing_ok=True)
     if not spec.resumption:
         return ()
-    directory = spec.working_dir
-    # The handoff needs the package even then. The off file still keeps it from resuming streams.
+    # The handoff needs the middleware even then. The off file still keeps it from resuming streams.
     is_left_out = _stays_off(directory, fault) and not spec.hands_off
     _count_deaths(directory / HANDOFF_PROVING_FILE, directory / HANDOFF_DIED_FILE, fault)
     for api in marks.APIS:
         (directory / switch.name_off_file(api)).unlink(missing_ok=True)
-    files = build_package_files(middleware, PACKAGE, None if is_left_out else "plugin")
+    if is_left_out:
+        # This discards a standby, which has loaded the plug-in while resumption was on.
+        write_package(spec, replaces_all=True)
+        return ()
     write_rank_file(directory / switch.SETTINGS_FILE, json.dumps(spec.resumption))
-    with use_rights_of(spec.account):
-        write_package_files(directory / _FOLDER, files, replaces_all=is_left_out)
-    return () if is_left_out else ("--middleware", f"{PACKAGE}.middleware.Resumption")
+    return choose_middleware_arguments(spec)
 
 
 def _has_died(fault: Cause | None) -> bool:
