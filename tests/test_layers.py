@@ -254,6 +254,6 @@ def test_a_class_name_is_used_once() -> None:
 )
 def test_a_part_in_a_rank_needs_only_what_every_vllm_has(folder, of_vllm) -> None:
     names = {name for source in read_sources(ROOT / folder).values() for _, name in imports(source)}
-    copied = (f"yrnode.{folder.replace('/', '.')}", "yrnode.injected.hooks")
+    copied = (f"yrnode.{folder.replace('/', '.')}", "yrnode.injected.hooks", "yrnode.injected.model_files")
     others = {name.partition(".")[0] for name in names if not name.startswith(copied)}
     assert others <= sys.stdlib_module_names | of_vllm

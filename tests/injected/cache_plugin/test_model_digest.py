@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from yrnode.injected.cache_plugin.model_files import hash_model
+from yrnode.injected.model_files import hash_model
 
 TENSOR_BYTES = 1 << 15
 NAMES = [

@@ -18,9 +18,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from yrnode.injected.cache_plugin.model_files import hash_model
 from yrnode.injected.cache_plugin.settings import Settings, read_settings
 from yrnode.injected.hooks import wrap_method
+from yrnode.injected.model_files import hash_model
 
 log = logging.getLogger("vllm.yrnode")
 

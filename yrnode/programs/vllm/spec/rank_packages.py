@@ -8,17 +8,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 
-from yrnode.injected import hooks
+from yrnode.injected import hooks, model_files
 from yrnode.process.paths import create_file, open_regular
 
 _MAX_FILE_BYTES = 1 << 16
+_SHARED_MODULES = (hooks, model_files)
+"""Each package gets its own copy of them."""
 
 
 def build_package_files(source: ModuleType, name: str) -> dict[str, str]:
     """Return the files of the copy by their relative paths. vLLM calls `register` of its module `plugin`."""
     files = {}
-    for module in (*Path(source.__path__[0]).glob("*.py"), Path(hooks.__file__)):
-        text = module.read_text("utf-8").replace(hooks.__name__, f"{name}.hooks")
+    for module in (*Path(source.__path__[0]).glob("*.py"), *(Path(str(each.__file__)) for each in _SHARED_MODULES)):
+        text = module.read_text("utf-8")
+        for shared in _SHARED_MODULES:
+            text = text.replace(shared.__name__, f"{name}.{shared.__name__.rpartition('.')[2]}")
         files[f"{name}/{module.name}"] = text.replace(source.__name__, name)
     files[f"{name}-1.dist-info/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n"
     files[f"{name}-1.dist-info/entry_points.txt"] = f"[vllm.general_plugins]\n{name} = {name}.plugin:register\n"

@@ -37,7 +37,17 @@ _READERS = 8
 
 def hash_model(path: Path) -> str:
     """Return the digest of a model's directory, or of its only file. A name on a hub has no files."""
-    files = _list_files(path)
+    return _hash_files(_list_files(path))
+
+
+def hash_weights(path: Path) -> tuple[str, str]:
+    """Return two digests of a model's weight files: one of their names and sizes, and one of their content."""
+    files = {name: file for name, file in _list_files(path).items() if _is_weights(file)}
+    sizes = sorted((name, file.stat().st_size) for name, file in files.items())
+    return hashlib.sha256(json.dumps(sizes).encode()).hexdigest(), _hash_files(files)
+
+
+def _hash_files(files: dict[str, Path]) -> str:
     with ThreadPoolExecutor(_READERS) as readers:
         digests = dict(zip(files, readers.map(_hash_file, files.values()), strict=True))
     return hashlib.sha256(json.dumps(digests, sort_keys=True).encode()).hexdigest()
