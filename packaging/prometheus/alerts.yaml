@@ -64,7 +64,7 @@ groups:
           runbook: docs/runbook.md#yrnodedeployunfinished
 
       - alert: YrnodeWrongAnswers
-        expr: max(yrnode_problems{kind="wrong-answers"}) > 0
+        expr: max(yrnode_problems{kind=~"wrong-answers|model-collapsed"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -273,6 +273,16 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{alertname="YrnodeWrongAnswers"}', value: 1}]
 
+  - name: YrnodeWrongAnswers, for a group that a restart has not cured
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: '1x30'}
+      - {series: 'yrnode_problems{node="a", kind="model-collapsed"}', values: '_x10 1x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="YrnodeWrongAnswers"}', value: 1}]
+
   - name: YrnodePausedForLong, but not for a stop
     interval: 1m
     input_series:

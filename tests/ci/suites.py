@@ -35,6 +35,7 @@ LARGE_INSTALLATIONS = {
     "tests/ascend/test_real_agents.py": "coding-agents",
     "tests/deploy/test_real_pool.py": "mooncake",
     "tests/demo/test_faults_in_real_text.py": "chat-model",
+    "tests/demo/test_real_collapse.py": "chat-model",
     "tests/demo/test_real_model.py": "chat-model",
 }
 """The target of the Makefile that the tests with a mark or of a file need."""

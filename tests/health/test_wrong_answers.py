@@ -15,30 +15,30 @@ pytestmark = pytest.mark.long
 RANK = "rank/serve/0"
 
 
-def wait_for_problem(node: RunningNode) -> None:
+def wait_for_problem(node: RunningNode, kind: str, generation: int) -> None:
     def is_shown() -> bool:
         status = node.status()
         problems = [(p["kind"], p["advice"]["action_needed"]) for p in status.get("problems", ())]
         state = status.get("service", {}).get("state"), status["groups"].get("serve", {}).get("generation")
-        return ("wrong-answers", True) in problems and state == ("not-serving", 1)
+        return (kind, True) in problems and state == ("not-serving", generation)
 
-    node.wait("the problem, without a restart", is_shown, 120)
+    node.wait("the problem", is_shown, 120)
 
 
 def wait_for_service(node: RunningNode) -> None:
     node.wait("the service", lambda: node.status().get("service", {}).get("state") == "serving", 120)
 
 
-def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
+def test_wrong_answers_restart_a_lone_group_once_and_fail_a_rollout(tmp_path: Path) -> None:
     (bad := tmp_path / "bad").mkdir()
     (bad / "0.engine").write_text("lasting garbage")
     with yrnode(node_file(1, args={"fake-faults": tmp_path}, checks={"rank.answers": {"period": "1s"}})) as node:
         wait_for_first_rounds(node, RANK)
-        (tmp_path / "0.engine").write_text("garbage")
-        wait_for_problem(node)
+        (tmp_path / "0.engine").write_text("lasting garbage")
+        wait_for_problem(node, "model-collapsed", 2)
         node.kill()
         node.start()
-        wait_for_problem(node)
+        wait_for_problem(node, "model-collapsed", 2)
         (tmp_path / "0.engine").unlink()
         wait_for_service(node)
 

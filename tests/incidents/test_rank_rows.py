@@ -145,9 +145,10 @@ def test_a_stuck_request(lab: ObservedMachines, alerts: Prometheus) -> None:
 @row("a rank gives wrong answers", changes={"groups.prefill.args.fake-faults": "."}, checks={})
 def test_wrong_answers(lab: ObservedMachines) -> None:
     wait_for_first_rounds(lab["n0"], "rank/prefill/0")
-    (lab["n0"].home / "rank-prefill-0/0.engine").write_text("garbage")
-    lab.expect("not-serving", Problem("wrong-answers", "rank/prefill/0 on n0", action_needed=True, text="!!!"))
-    lab.run_advice("n1", "yrnode restart")
+    with lab.hold_starts("vllm"):
+        (lab["n0"].home / "rank-prefill-0/0.engine").write_text("garbage")
+        culprit = "rank/prefill/0 on n0"
+        lab.expect("not-serving", Incident("model-collapsed", culprit, "prefill", "start-failed on n0", text="!!!"))
     lab.expect_recovery("n0 rank/prefill/0")
 
 

@@ -367,8 +367,8 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
     }
 
 
-@pytest.mark.parametrize(("settings", "restarts"), [("period: 1s", False), ("mode: act", True)])
-def test_wrong_answers_restart_only_with_mode_act(create_host: HostOf, settings: str, restarts: bool) -> None:
+@pytest.mark.parametrize(("settings", "restarts"), [("period: 1s", True), ("mode: observe", False)])
+def test_wrong_answers_restart_by_default(create_host: HostOf, settings: str, restarts: bool) -> None:
     rank = by_name(create_host(f"{BASE}checks: {{rank.answers: {{{settings}}}}}\n"))["rank/serve/0"]
     assert next(c for c in rank.checks if c.name == "answers").triggers_restart is restarts
 

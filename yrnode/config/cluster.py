@@ -170,7 +170,7 @@ class CheckSettings(Model):
     to four times this value."""
     mode: Annotated[Literal["act", "observe", "off"], AddedIn(SECOND_VERSION, "off")] = "act"
     """act: restart what has failed. observe: only report it. off: send no test requests, for the checks that send
-    some. Without this key, rank.answers only reports. worker.ring always acts."""
+    some. worker.ring always acts."""
 
 
 class Cluster(Model):

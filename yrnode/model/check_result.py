@@ -69,6 +69,7 @@ class Measurements(TypedDict, total=False):
     cache_usage: float
     broken: float  # `answers`: how many kinds of probe get wrong answers
     collapsed: float  # flag of `answers`: so many that the model is of no use
+    requested_at: float  # `answers`: the last request for a round of probes that it has completed (`collapses.py`)
     awaits_peer: float  # flag of `handoff`: it has not been tested yet
     hook_fails: float  # flag of `handoff`: it fails, although the ranks work as a proxy calls them
     route: float  # `completion`: the generation of the route that was tested (`model/remedy.py`)

@@ -131,7 +131,9 @@ class PhaseReport:
     until the revision is the good one; a withheld restart also counts as failing.
     `is_stuck`: see `policy/ranks/stuck_starts.py`.
     `is_working`: a starting member computes. `history`: until the node is ready, to explain a failed start.
-    `holds_up_group`: the ranks of the other nodes wait for a long load or save on this one, which advances."""
+    `holds_up_group`: the ranks of the other nodes wait for a long load or save on this one, which advances.
+    `lacks_first_probes`: a rank has not passed `answers` yet. `passed_despite`: the groups since whose collapse its
+    ranks have passed that check. Both are for `policy/ranks/collapses.py`."""
 
     generation: Count
     phase: Phase
@@ -145,6 +147,8 @@ class PhaseReport:
     is_working: bool = False
     history: StartHistory | None = None
     holds_up_group: bool = False
+    lacks_first_probes: bool = False
+    passed_despite: tuple[Name, ...] = ()
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

@@ -83,6 +83,8 @@ class GroupLayout:
     """Its ranks are started as prefill or decode for `kind: relay`."""
     key_format: BlockFormat = field(default_factory=dict)
     """`block_format` without what differs by design between groups that share blocks, as prefill and decode do."""
+    prefill_groups: tuple[str, ...] = ()
+    """For a decode group: the peers that compute its prompts."""
 
     @cached_property
     def block_kind(self) -> BlockKind:

@@ -11,6 +11,7 @@ from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
+from yrnode.model.collapse import Collapse
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.feature import Feature, FeatureEvidence
@@ -444,6 +445,9 @@ class NodeView:
     """Each has lately rejected a request that another replica has accepted."""
     rejecting_settings: tuple[RejectingSettings, ...] = ()
     """Only shown."""
+    # Supervisor
+    collapses: Mapping[str, Collapse] = field(default_factory=dict)
+    """The latest of each group, on any node. Decisions read them with `update_collapses`."""
     # DirectoryMonitor
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""

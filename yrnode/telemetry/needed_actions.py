@@ -23,7 +23,7 @@ _COVERED_KINDS = {
     "YrnodePausedForLong": (Reason.PAUSED,),
     "YrnodeResourceLow": (Reason.RESOURCE_LOW,),
     "YrnodeRestartsOften": (Reason.REPEATED_FAILURES,),
-    "YrnodeWrongAnswers": (Reason.WRONG_ANSWERS,),
+    "YrnodeWrongAnswers": (Reason.WRONG_ANSWERS, Reason.MODEL_COLLAPSED),
 }
 SPECIFIC_ALERTS = {kind: alert for alert, kinds in _COVERED_KINDS.items() for kind in kinds}
 """While that alert is pending or firing, the general one omits the problem. A new kind needs no entry."""

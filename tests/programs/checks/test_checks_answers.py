@@ -326,3 +326,36 @@ async def test_another_template_is_reported_until_its_revision_is_good(lab: Answ
     assert (await lab.run(check)).status is CheckStatus.FAIL
     lab.is_on_trial = False
     assert (await lab.run(check)).status is CheckStatus.OK
+
+
+async def test_the_collapse_of_another_group_requests_one_round_at_once(lab: AnsweringServers) -> None:
+    lab.calibrate()
+    check = lab.create(idle_s=10**6)
+    assert "requested_at" not in (await lab.run(check, 2)).measurements
+    lab.requests.clear()
+    shared = lab.context.get_shared(RankContext)
+    shared.find_probe_request = lambda _: 7.0
+    result = await lab.run(check, 3)
+    assert (result.status, result.measurements, len(lab.requests)) == (CheckStatus.OK, {"requested_at": 7.0}, 4)
+
+    shared.find_probe_request = lambda _: 8.0
+    lab.status = 500
+    assert (await lab.run(check)).measurements == {"requested_at": 7.0}
+    lab.status, lab.spoil = 200, lambda *_: True
+    measurements = (await lab.run(check)).measurements
+    assert (measurements["collapsed"], measurements["requested_at"]) == (True, 8.0)
+
+
+async def test_an_interrupted_confirmation_does_not_spoil_the_calibration(lab: AnsweringServers) -> None:
+    check = lab.create()
+    await lab.run(check, 4)
+    last = len(lab.requests) + len(KINDS)
+
+    def fail_and_stop(*_: object) -> bool:
+        lab.status = 503 if len(lab.requests) > last else 200
+        return True
+
+    lab.spoil = fail_and_stop
+    assert (await lab.run(check)).status is not CheckStatus.FAIL
+    lab.status, lab.spoil = 200, lambda *_: True
+    assert (await lab.run(check, len(KINDS))).measurements["collapsed"]

@@ -15,6 +15,7 @@ from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbse
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.ranks.error_causes import classify_rank_error
+from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
 
 MAX_REPORTS = 4
 UNKNOWN_TIME_S = DAY_S
@@ -60,6 +61,9 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
     if component.exited_at is not None:
         at = component.exited_at
         uncertainty_s = UNKNOWN_TIME_S if component.exit_unobserved else 0.0
+    if cause.reason is not Reason.MODEL_COLLAPSED:
+        # A rank may give wrong answers for days before an unrelated fault.
+        failing = [check for check in failing if check.name != ANSWERS_CHECK]
     for check in local if cause is component.exit_cause else local or failing:
         if (since := component.checks[check.name].failing_since) < at:
             at = since

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from yrnode.explain.incidents.collapse_problems import explain_collapse
 from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.start_advice import attach_history
 from yrnode.explain.incidents.unreachable_ranks import list_lasting_failures
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.spec import CheckSpec
 from yrnode.policy import published_health
 from yrnode.policy.published_health import create_problem, sort_problems
+from yrnode.policy.revisions.changed_checks import get_limits
 
 _ROOT_CAUSES = (
     Reason.DISK_FULL,
@@ -28,7 +31,7 @@ _ROOT_CAUSES = (
 def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     stored = list(_list_stored_problems(snapshot))
     problems = [problem for problem in stored if problem.cause.reason in _ROOT_CAUSES]
-    problems += [attach_history(problem, snapshot) for problem in health.problems]
+    problems += [attach_history(explain_collapse(problem, snapshot), snapshot) for problem in health.problems]
     problems += _find_postponed_checks(snapshot)
     problems += [problem for problem in stored if problem.cause.reason not in _ROOT_CAUSES]
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
@@ -65,6 +68,14 @@ def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
     return {name: node.health for name, node in nodes.items()} | {snapshot.node_name: build_health(snapshot)}
 
 
+def _is_held_back(check: CheckSpec, component: ComponentView) -> bool:
+    """Whether the postponed settings of a check matter. The permission to restart matters only while it fails."""
+    if check.postponed is None:
+        return False
+    is_failing = component.checks[check.name].consecutive_failures > 0
+    return is_failing or replace(check.postponed, triggers_restart=False) != get_limits(check)
+
+
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a problem for the checks whose new settings are not active yet.
 
@@ -74,7 +85,7 @@ def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
     current = snapshot.cluster.current_revision
     applied_at = min(snapshot.now, current.applied_at - snapshot.wall_offset_s) if current else 0.0
     for component in snapshot.components.values():
-        names = ", ".join(check.name for check in component.spec.checks if check.postponed)
+        names = ", ".join(check.name for check in component.spec.checks if _is_held_back(check, component))
         if names and component.state is ComponentState.READY and component.spec.kind not in kinds:
             kinds.add(component.spec.kind)
             since = max(component.since, applied_at)

@@ -10,6 +10,7 @@ from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
+from yrnode.policy.ranks.collapses import must_hold_clients
 from yrnode.policy.routing.backends import find_fault
 
 
@@ -68,6 +69,7 @@ def is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
             return False
         nodes = record.recovery.list_remaining_nodes(nodes)
     is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
+    is_ready = is_ready and not must_hold_clients(group, snapshot)
     return is_ready and find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
 
 

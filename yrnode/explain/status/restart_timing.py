@@ -17,6 +17,7 @@ from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components import component as component_policy
+from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
 
 COMPONENT_PHASES = ("stopped", "cleaned-up", "ready")
 GROUP_PHASES = ("stopped", "cleaned-up", "started", "ready", "routed")
@@ -164,7 +165,8 @@ def _find_first_sign(component: ComponentView, cause: Cause, decided_at: float) 
             history = component.checks.get(check.name)
             if history is None or not history.consecutive_failures or not check.triggers_restart:
                 continue
-            if cause.reason is Reason.HUNG or (history.failing and not check.needs_corroboration):
+            is_hang_sign = cause.reason is Reason.HUNG and check.name != ANSWERS_CHECK
+            if is_hang_sign or (history.failing and not check.needs_corroboration):
                 times.append(history.failing_since)
     return min(times)
 

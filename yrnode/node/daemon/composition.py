@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 import time
@@ -76,6 +77,7 @@ from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.components import etcd_nodes, phase
+from yrnode.policy.ranks.collapses import find_probe_request
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
 from yrnode.policy.routing.route import lacks_group, list_tested_routes
 from yrnode.process import subreaper
@@ -365,6 +367,10 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         view = state.groups[group]
         return phase.is_held_up_by_other_node(view, state.cluster, state.cluster_synced, state.node_name)
 
+    def find_requested_probes(group: str) -> float:
+        # Each rank calls this every second, and most clusters never have a collapse.
+        return find_probe_request(group, state.create_snapshot(time.monotonic())) if state.collapses else -math.inf
+
     ranks: RankContext = RankContext(
         answer_records=AnswerRecords(node.directories.state_dir / ANSWERS_FILE),
         cache_history=metrics.cache_history,
@@ -381,6 +387,7 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         list_servers=lambda group: ranks.attach_owners(list_ready_servers(state, get_cluster(), group)),
         is_group_ready=lambda group: state.groups[group].ready_since is not None,
         is_on_trial=lambda group: state.groups[group].record.rollout.may_return,
+        find_probe_request=find_requested_probes,
         has_sleeping_rank=lambda group: has_sleeping_rank(group, state.create_snapshot(time.monotonic())),
     )
     return ranks

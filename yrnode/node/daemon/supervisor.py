@@ -35,6 +35,7 @@ from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
+from yrnode.policy.ranks.collapses import update_collapses
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 from yrnode.util.failure_counts import FAILURES
@@ -143,6 +144,8 @@ class Supervisor:
         snapshot = self.node_state.create_snapshot(now, random.random())  # noqa: S311  spreads restarts, no secret
         catch = self.errors.catch
         completed = [self._perform_action(action, now) for action in decide_actions(snapshot, catch)]
+        with catch("collapses"):
+            self.node_state.collapses = update_collapses(snapshot)
         with catch("saving of records"):
             self.groups.retry_save(now)
         with catch("synchronization of revisions"):

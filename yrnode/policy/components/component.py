@@ -27,7 +27,7 @@ from yrnode.policy.components import (
 )
 from yrnode.policy.components.hang import find_hang
 from yrnode.policy.components.start_blockers import find_revision_blocker
-from yrnode.policy.ranks import delivery, wrong_answers
+from yrnode.policy.ranks import collapses, delivery, wrong_answers
 from yrnode.policy.ranks.error_causes import classify_rank_error
 
 PROCESSES_CHECK: CheckName = "processes"
@@ -126,6 +126,12 @@ def is_dependency(lower: ComponentView, component: ComponentView) -> bool:
     return component.spec.starts_after(lower.spec) and lower.tier not in component.spec.starts_without
 
 
+def _is_usable(dependency: ComponentView) -> bool:
+    """Whether it is ready. A collapsed rank may stay in the router, so it does not keep that from starting."""
+    is_collapsed = dependency.state is ComponentState.UNHEALTHY and wrong_answers.has_collapsed(dependency)
+    return dependency.state is ComponentState.READY or is_collapsed
+
+
 def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> list[str]:
     """Return what must be ready before the component may start, but is not. Example: `worker (starting)`."""
     skips_etcd = _starts_during_etcd_outage(component, snapshot)
@@ -133,7 +139,7 @@ def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> l
     unready = [
         f"{other.name} ({other.state.value})"
         for other in snapshot.list_lower_components(component.tier)
-        if (other.state is not ComponentState.READY or other.restart_request is not None)
+        if (not _is_usable(other) or other.restart_request is not None)
         and is_dependency(other, component)
         and not (skips_etcd and other.tier is Tier.ETCD)
         and not etcd_member.has_working_replicas(other, snapshot)
@@ -248,7 +254,7 @@ def _is_start_complete(component: ComponentView) -> bool:
 def _may_restart(component: ComponentView, cause: Cause, snapshot: Snapshot) -> bool:
     """Whether a restart can help. A worker cannot start without etcd, and a failing worker is better than none."""
     if cause.reason is Reason.MODEL_COLLAPSED:
-        return not wrong_answers.was_restart_useless(component, snapshot)
+        return not collapses.describe_restart_obstacle(component, snapshot)
     if not component.spec.keeps_state_in_etcd:
         return True
     if not snapshot.etcd_available or snapshot.write_rejection is not None:

@@ -12,7 +12,7 @@ from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components import component, start_limit
-from yrnode.policy.ranks import wrong_answers
+from yrnode.policy.ranks import collapses, wrong_answers
 from yrnode.policy.ranks.stuck_starts import is_stuck_here
 
 BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
@@ -29,9 +29,15 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
             map(start_limit.is_working, snapshot.list_members(group))
         )
         return replace(report, is_stuck=is_stuck_here(group, snapshot), is_working=is_working)
-    if phase is Phase.READY and _holds_up_other_nodes(group, snapshot):
-        report = replace(report, holds_up_group=True)
-    if phase is not Phase.READY or not group.record.rollout.may_return:
+    if phase is not Phase.READY:
+        return report
+    report = replace(
+        report,
+        holds_up_group=_holds_up_other_nodes(group, snapshot),
+        lacks_first_probes=collapses.lacks_first_probes(group, snapshot),
+        passed_despite=collapses.list_passed_despite(group, snapshot),
+    )
+    if not group.record.rollout.may_return:
         return report
     # A revision that runs only because of `restarts.only_exits` must not become the good one.
     is_spared = any(component.find_withheld_failure(member, snapshot) for member in snapshot.list_members(group))

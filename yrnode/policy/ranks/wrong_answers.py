@@ -1,11 +1,12 @@
 """Decide what follows from the check `answers`.
 
 One broken kind of probe is a problem, and fails a rollout. With two, the model has collapsed, and its group does not
-count as serving. Only with `mode: act` does the group then leave the router and restart, and only once.
+count as serving. `collapses.py` decides whether it then leaves the router and restarts.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
@@ -41,14 +42,26 @@ def find_collapse(rank: ComponentView) -> Cause | None:
     if cause is None or not has_collapsed(rank):
         return None
     check = _get_check(rank)
-    return replace(cause, reason=Reason.MODEL_COLLAPSED) if check and check.triggers_restart else None
+    may_act = check is not None and (check.postponed or check).triggers_restart
+    return replace(cause, reason=Reason.MODEL_COLLAPSED) if may_act else None
+
+
+def get_completed_request(rank: ComponentView) -> float:
+    """Return the time of the last request for a round of probes that the check's result includes."""
+    return rank.get_result(ANSWERS_CHECK).measurements.get("requested_at", -math.inf)
+
+
+def list_probed_ranks(group: GroupView, snapshot: Snapshot) -> list[ComponentView]:
+    return [rank for rank in snapshot.list_remaining_members(group) if _get_check(rank)]
 
 
 def was_restart_useless(rank: ComponentView, snapshot: Snapshot) -> bool:
     """Whether the model has collapsed again soon after a restart for that reason."""
     if snapshot.groups[rank.restart_unit].record.cause.reason is not Reason.MODEL_COLLAPSED:
         return False
-    return rank.ready_at is None or rank.checks[ANSWERS_CHECK].failing_since - rank.ready_at < FAILURE_RESET_S
+    history = rank.checks[ANSWERS_CHECK]
+    # A new daemon finds an old collapse again, long after the rank has become ready.
+    return not history.passed or rank.ready_at is None or history.failing_since - rank.ready_at < FAILURE_RESET_S
 
 
 def find_failed_trial(group: GroupView, snapshot: Snapshot) -> Cause | None:

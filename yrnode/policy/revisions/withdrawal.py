@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from yrnode.model.action import Catch, PublishRequest
+from yrnode.model.cause import Reason
 from yrnode.model.cluster import RestartRequest
 from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupState, Phase
@@ -18,6 +19,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests, writes
 from yrnode.policy.cluster.protocol import describe_mismatch
 from yrnode.policy.components.phase import describe_unready_nodes
+from yrnode.policy.ranks.rank_faults import list_rank_faults
 
 _NO_SUBSTITUTE = "no other group serves any more"
 
@@ -54,6 +56,9 @@ def _collect_staying_replicas(snapshot: Snapshot) -> frozenset[str]:
 
 def _keeps_serving(name: str, snapshot: Snapshot) -> bool:
     if not is_serving(name, snapshot) or operator_requests.is_stopped(name, snapshot):
+        return False
+    if any(cause.reason is Reason.MODEL_COLLAPSED for cause in list_rank_faults(name, snapshot)):
+        # It would return to the router, and get all clients.
         return False
     targets = (name, *snapshot.group_layouts[name].nodes)
     return not operator_requests.find_draining_targets(targets, snapshot.operator_requests)

@@ -18,6 +18,7 @@ from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend
 from yrnode.model.snapshot import ComponentView, Connection, ReplicaFailure, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import component, phase
+from yrnode.policy.ranks import collapses
 from yrnode.policy.ranks.rank_faults import list_rank_faults
 
 READD_DELAY_S = 3.0
@@ -68,6 +69,7 @@ def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict
     readiness = {name: _evaluate_group(backend, snapshot) for name, backend in groups.items()}
     desired = {backend.url: _evaluate_backend(backend, readiness[backend.group], snapshot) for backend in backends}
     failed = find_failed_replicas(snapshot)
+    desired |= _hold_untested_backends(backends, desired, failed, snapshot)
     if failed:
         wanted = {b.group for b in backends if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)}
         # A node that is cut off itself finds that all replicas have failed.
@@ -76,6 +78,26 @@ def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict
         for backend in (b for b in backends if b.group in leaving and desired[b.url].state is not Desired.ABSENT):
             desired[backend.url] = DesiredBackend(Desired.ABSENT, failed[backend.group], is_temporary=True)
     return desired
+
+
+def _hold_untested_backends(
+    backends: Collection[Backend], desired: Mapping[str, DesiredBackend], failed: Collection[str], snapshot: Snapshot
+) -> dict[str, DesiredBackend]:
+    """Return the backends that are not added before their first probes, because another replica serves.
+
+    One that the router already has stays there: a new daemon repeats the first probes of the ranks that it adopts.
+    """
+    ready = {backend.group for backend in backends if desired[backend.url].state is Desired.PRESENT}
+    untested = {name for name in ready if collapses.must_hold_clients(name, snapshot)}
+    if not untested:
+        return {}
+    known = snapshot.known_backends
+    wanted = (backend for backend in backends if _is_wanted(backend.url, desired[backend.url].state, known))
+    routed = {backend.group for backend in wanted if backend.group not in untested or backend.url in known}
+    serving = {name for name in routed if name not in failed and not find_fault(name, snapshot)}
+    held = {name for name in untested if serving.intersection(snapshot.router_layout.get_pool(name)) - {name}}
+    waiting = DesiredBackend(Desired.UNCHANGED, "waits for its first probes")
+    return {b.url: waiting for b in backends if b.group in held and desired[b.url].state is Desired.PRESENT}
 
 
 def _is_wanted(url: str, desired: Desired, known: Collection[str]) -> bool:
@@ -122,13 +144,20 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
 def _find_interruption(group: str, snapshot: Snapshot) -> tuple[str, tuple[str, ...]]:
     """Return why the group leaves the router before any restart, and the replicas that deliver in its place."""
     replicas = snapshot.router_layout.get_pool(group)
-    fault = find_fault(group, snapshot) if len(replicas) > 1 else None
+    faults = _list_delivery_faults(group, snapshot) if len(replicas) > 1 else []
+    if faults and not collapses.may_leave_router(group, snapshot):
+        faults = [cause for cause in faults if cause.reason is not Reason.MODEL_COLLAPSED]
+    fault = next(iter(faults), None)
     substitutes = tuple(name for name in replicas if fault and _can_deliver(name, snapshot))
     return fault.describe() if fault and substitutes else "", substitutes
 
 
 def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
-    return next((cause for cause in list_rank_faults(group, snapshot) if cause.reason in NOT_DELIVERING), None)
+    return next(iter(_list_delivery_faults(group, snapshot)), None)
+
+
+def _list_delivery_faults(group: str, snapshot: Snapshot) -> list[Cause]:
+    return [cause for cause in list_rank_faults(group, snapshot) if cause.reason in NOT_DELIVERING]
 
 
 def _can_deliver(group: str, snapshot: Snapshot) -> bool:

@@ -2,13 +2,16 @@
 
 A new instance gets one probe of each kind at once, and then one in each period. Until the model is calibrated, the
 ranks of this node get further rounds. An answer that contradicts the state of its kind begins a confirmation.
+The collapse of another group requests a round at once (`policy/ranks/collapses.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from random import Random
 
 from yrnode.model.check_params import AnswersParams
@@ -31,6 +34,10 @@ MEANING = "meaning"
 """The only kind for a server that rejects all others, as one for embeddings does."""
 COLLAPSE_KINDS = 2
 """So many broken kinds are a collapse. The cache and the chat do not count, because a restart may not cure them."""
+_MODEL_KINDS = frozenset(PROBES) - {CHAT}
+"""The kinds that count for a collapse."""
+RETRY_PAUSE_S = 5.0
+"""The pause before a requested round is repeated, because it has shown nothing."""
 ROUND_PAUSE_S = 2.0
 """The pause between two rounds of a calibration, for each node of the group."""
 FIRST_ROUND_ATTEMPTS = 3
@@ -38,7 +45,7 @@ FIRST_ROUND_ATTEMPTS = 3
 
 
 class AnswersCheck(ProbingCheck):
-    """Checks that a rank responds correctly to probes. Measurements: `broken`, `collapsed`."""
+    """Checks that a rank responds correctly to probes. Measurements: `broken`, `collapsed`, `requested_at`."""
 
     params: AnswersParams
 
@@ -60,6 +67,7 @@ class AnswersCheck(ProbingCheck):
         self._wrong_texts: dict[str, str] = {}
         self._first_rounds_left = FIRST_ROUND_ATTEMPTS
         self._is_answering = True
+        self._attempted_request = self._completed_request = -math.inf
         self._was_right = False
         """This instance has given a right answer. The calibration may be that of another one."""
 
@@ -68,11 +76,13 @@ class AnswersCheck(ProbingCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         self._senders[self] = subject
-        if self.may_send(subject) and (kinds := self._select_kinds(subject)):
+        request = self.shared.find_probe_request(self.params["group"])
+        if self.may_send(subject) and (kinds := self._select_kinds(subject, request)):
+            self._attempted_request = request
             with contextlib.suppress(asyncio.TimeoutError):
-                await run_with_timeout(
-                    self._test_kinds(subject, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"]
-                )
+                timeout_s = STEP_TIMEOUT_FACTOR * self.params["answer_s"]
+                if self._is_conclusive(await run_with_timeout(self._test_kinds(subject, kinds), timeout_s)):
+                    self._completed_request = request
             is_done = self._is_answering or self._broken
             self._first_rounds_left = 0 if is_done else max(0, self._first_rounds_left - 1)
             self.save_result(unknown("a probe got no response") if self._first_rounds_left else self._build_result())
@@ -80,7 +90,20 @@ class AnswersCheck(ProbingCheck):
                 self._records.save_good(self.params["group"], model=self._model)
         if self._first_rounds_left and self.get_activity(subject).is_asleep:
             return not_tested("it is asleep")
-        return self._last
+        if self._completed_request == -math.inf:
+            return self._last
+        return replace(self._last, measurements={**self._last.measurements, "requested_at": self._completed_request})
+
+    @property
+    def _has_collapsed(self) -> bool:
+        return len(_MODEL_KINDS.intersection(self._broken)) >= COLLAPSE_KINDS
+
+    def _is_conclusive(self, outcomes: Mapping[str, Outcome]) -> bool:
+        """Whether the round itself shows the collapse that the check reports, or that there is none."""
+        found = [outcome for kind, outcome in outcomes.items() if kind in _MODEL_KINDS]
+        if found.count(Outcome.WRONG) >= COLLAPSE_KINDS:
+            return self._has_collapsed
+        return found.count(Outcome.RIGHT) >= COLLAPSE_KINDS and not self._has_collapsed
 
     def _get_calibrations(self) -> dict[str, Calibration]:
         return {kind: self._records.get_calibration(self._model, kind) for kind in self._kinds}
@@ -103,14 +126,17 @@ class AnswersCheck(ProbingCheck):
         kinds = (kind for kind, own in self._get_calibrations().items() if own.is_open)
         return [kind for kind in kinds if kind not in self._recalls or self._recalls[kind].is_cheap]
 
-    def _select_kinds(self, subject: CheckSubject) -> list[str]:
-        """Return the kinds of which a probe is due."""
+    def _select_kinds(self, subject: CheckSubject, request: float) -> list[str]:
+        """Return the kinds of which a probe is due. `request`: of `find_probe_request`."""
         calibrations = self._get_calibrations()
         now = self.get_time()
         if self._first_rounds_left:
             return self._begin_instance()
         calibrated = self._list_calibrated()
         in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
+        requested = [kind for kind in in_use if kind in _MODEL_KINDS] if request > self._completed_request else []
+        if len(requested) >= COLLAPSE_KINDS and (request > self._attempted_request or self.is_due(RETRY_PAUSE_S)):
+            return requested
         may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
         if may_calibrate and self._list_open() and self._has_room(subject):
             # No other rank begins a round meanwhile.
@@ -135,7 +161,7 @@ class AnswersCheck(ProbingCheck):
         self._records.save_calibrations(self._model, failed)
         return self._kinds
 
-    async def _test_kinds(self, subject: CheckSubject, kinds: Sequence[str]) -> None:
+    async def _test_kinds(self, subject: CheckSubject, kinds: Sequence[str]) -> dict[str, Outcome]:
         due = [kind for kind in kinds if self._may_send_kind(subject, kind)]
         outcomes = dict(zip(due, await self._send_probes(subject, due), strict=True))
         is_rejected = self._first_rounds_left and set(outcomes.values()) - {Outcome.UNTESTED} == {Outcome.UNFIT}
@@ -148,9 +174,12 @@ class AnswersCheck(ProbingCheck):
             # Long prompts would delay the verdict on the other kinds.
             long = {kind for kind, recall in self._recalls.items() if recall.length.is_long}
             skipped = {kind for kind in long if outcomes.get(kind) is not Outcome.WRONG and kind not in self._broken}
-            await self._confirm_kinds(subject, {kind: weights[kind] for kind in weights if kind not in skipped})
+            if not await self._confirm_kinds(subject, {k: weights[k] for k in weights if k not in skipped}):
+                # The wrong answer may be a fault after all, and must not make the calibration fail.
+                return outcomes
         if not self._broken:
             self._continue_calibration(outcomes)
+        return outcomes
 
     def _may_send_kind(self, subject: CheckSubject, kind: str) -> bool:
         """Whether this kind of probe may be sent now.
@@ -162,8 +191,11 @@ class AnswersCheck(ProbingCheck):
         is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), self.params["idle_s"])
         return is_due and not (self._first_rounds_left and recall.length.is_long)
 
-    async def _confirm_kinds(self, subject: CheckSubject, weights: Mapping[str, int]) -> None:
-        """Send two probes of each kind, and the others only where they can change its state."""
+    async def _confirm_kinds(self, subject: CheckSubject, weights: Mapping[str, int]) -> bool:
+        """Send two probes of each kind, and the others only where they can change its state.
+
+        Return False if the rank has stopped responding meanwhile, as decode does when its prefill group restarts.
+        """
         outcomes: dict[str, list[Outcome]] = {kind: [] for kind in weights}
         first = calibration.ALLOWED_MISSES + 1
         for count in (first, calibration.CONFIRMATION_PROBES - first):
@@ -172,6 +204,7 @@ class AnswersCheck(ProbingCheck):
             for kind, outcome in zip(batch, await self._send_probes(subject, batch), strict=True):
                 outcomes[kind].append(outcome)
         self._broken = calibration.find_broken_kinds(outcomes, weights, self._broken)
+        return not any(Outcome.UNANSWERED in found for kind, found in outcomes.items() if kind in PROBES)
 
     def _continue_calibration(self, outcomes: Mapping[str, Outcome]) -> None:
         changes = {
@@ -218,8 +251,7 @@ class AnswersCheck(ProbingCheck):
                 detail += f", such as {self._wrong_texts.get(self._broken[0], '')[:80]!r}"
             if set(self._broken) <= {CACHE, SHARED_CACHE}:
                 detail += ", only when the prompt comes from the cache"
-            has_collapsed = len(set(self._broken) - {CHAT, CACHE, SHARED_CACHE}) >= COLLAPSE_KINDS
-            return fail(detail, broken=len(self._broken), collapsed=has_collapsed)
+            return fail(detail, broken=len(self._broken), collapsed=self._has_collapsed)
         calibrations = self._get_calibrations()
         untested = {
             kind: recall.lack_of_room or recall.length.describe(recall.hit)

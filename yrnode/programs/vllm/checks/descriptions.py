@@ -57,10 +57,8 @@ def _configure_cache(check: CheckSpec, _: CheckSettings) -> CheckSpec:
     return schedule_prompts(check, FIRST_PROMPT_TIMEOUT_S + timeouts * check.timeout_s)
 
 
-def _configure_answers(check: CheckSpec, settings: CheckSettings) -> CheckSpec:
-    """Apply the settings to the check, which only reports unless the cluster file sets `mode: act`."""
-    acts = "mode" in settings.model_fields_set and settings.mode == "act"
-    return schedule_prompts(replace(check, triggers_restart=acts), STEP_TIMEOUT_FACTOR * check.timeout_s)
+def _configure_answers(check: CheckSpec, _: CheckSettings) -> CheckSpec:
+    return schedule_prompts(check, STEP_TIMEOUT_FACTOR * check.timeout_s)
 
 
 def _configure_without_urgency(check: CheckSpec, _: CheckSettings) -> CheckSpec:

@@ -64,6 +64,8 @@ class RankContext:
     """Its revision is not the good one yet."""
     has_sleeping_rank: Callable[[str], bool] = lambda _: False
     """On any node."""
+    find_probe_request: Callable[[str], float] = lambda _: -math.inf
+    """When the collapse or recovery of another group has last required a round of probes of its ranks."""
 
     def get_activity(self, component: str, instance: str) -> EngineActivity:
         """Return the activity of this instance. A new instance keeps only the longest stall of the previous one."""

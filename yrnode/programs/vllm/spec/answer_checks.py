@@ -1,4 +1,4 @@
-"""The checks of a rank for wrong and slow answers. By default they restart nothing."""
+"""The checks of a rank for wrong and slow answers. Only wrong ones restart it."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec
         depends_on=("canary",),
         off_reason=canary.off_reason or ("an encoder gives no answers" if params["is_encoder"] else None),
     )
-    yield replace(report, is_signal=True, params=answers)
+    yield replace(report, triggers_restart=True, is_signal=True, params=answers)
     yield replace(report, name="speed", params=speed)
     yield replace(report, name="template", params={**params, **EnginesParams(ranks=())})
 

@@ -18,6 +18,7 @@ from yrnode.programs.vllm.spec.block_format import (
     select_pairing,
     stores_in_workers,
 )
+from yrnode.programs.vllm.spec.decode_ranks import list_prefill_groups
 from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
 from yrnode.programs.vllm.spec.key_format import compute_key_format
 
@@ -39,6 +40,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         block_format=blocks,
         key_format=compute_key_format(cluster, name, blocks),
         peers=peers,
+        prefill_groups=list_prefill_groups(cluster, name),
         transfer_format=transfer,
         pairing=select_pairing(transfer),
         hands_off=layout.hands_off(cluster, name),
