@@ -53,6 +53,5 @@ groups:
 # The relay sends each request through prefill and decode. Its address moves between the nodes, with keepalived and nft.
 # change: address is an unused one in the subnet of these machines, for all clients
 router: {nodes: [p0, p1, p2], address: 10.0.0.100, port: 8000, kind: relay, prefill: prefill, decode: decode}
-# For the guide's sample proxy, put its script beside this file, and write the next line instead. Keep relay: true,
-# because that proxy alone can give wrong responses.
-# router: {node: p0, port: 8000, script: load_balance_proxy_server_example.py, relay: true, prefill: prefill, decode: decode}
+# For the guide's sample proxy, put its script beside this file, and write the next line instead. The relay stays in front.
+# router: {node: p0, port: 8000, script: load_balance_proxy_server_example.py, prefill: prefill, decode: decode}

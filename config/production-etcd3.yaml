@@ -39,7 +39,7 @@ groups:
 router:
   node: n0
   port: 8000                          # HTTP port for requests
-  kind: vllm-router                   # install it with pip install vllm-router, or set bin: {vllm_router: PATH}
+  kind: relay                         # the default: requests wait through a fault, and streams continue
   groups: [serve]                     # with several groups of the same model, one serves while another restarts
 
 api: {listen: "127.0.0.1:8470"}       # status and metrics; no login, so only this machine can connect

@@ -33,7 +33,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--layout", choices=LAYOUTS, help="instead of the planned one")
     add("--load", choices=LOADS, help="instead of the planned one")
     add("--supervisors", nargs="+", choices=SUPERVISORS, default=list(SUPERVISORS))
-    add("--relay", action="store_true", help="only yrnode, with a relay and clients that wait")
+    add("--relay", action="store_true", help="only yrnode, with a relay in every layout and clients that wait")
     add("--kind", choices=["relay"], default="", help="like --relay, with no router behind the relay")
     add("--jobs", type=int, default=4, help="runs at once; probers that still wait do not count")
     add("--seed", type=int, default=1)

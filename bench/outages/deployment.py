@@ -7,7 +7,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -120,6 +120,7 @@ class Deployment:
         load: str,
         has_relay: bool = False,
         kind: str = "",
+        has_daemon: bool = True,
     ) -> None:
         self.layout, self.settings, self.timeouts = layout, settings, timeouts
         # The path is short, because sockets are created in it.
@@ -130,6 +131,8 @@ class Deployment:
         cluster = read_file_to_run(self.dir / "cluster.yaml").cluster
         hosts = [specs.create_host(cluster, node, os.environ) for node in self.nodes]
         self.specs: dict[str, ComponentSpec] = {s.name: s for host in hosts for s in specs.build_specs(host)}
+        if not has_daemon and self.specs.pop("relay", None):
+            self._restore_proxy_retries()
         self.ranks = [name for name, spec in self.specs.items() if spec.kind == "rank"]
         entrances = next(([name] for name in ("relay", "router") if name in self.specs), self.ranks)
         self.urls = [self.specs[name].url for name in entrances]
@@ -142,6 +145,12 @@ class Deployment:
 
     def remove(self) -> None:
         shutil.rmtree(self.dir, ignore_errors=True)
+
+    def _restore_proxy_retries(self) -> None:
+        """Let the proxy repeat requests as in the guides, because only yrnode has a relay that does."""
+        spec = self.specs["router"]
+        at = spec.argv.index("--max-retries")
+        self.specs["router"] = replace(spec, argv=spec.argv[:at] + spec.argv[at + 2 :])
 
     def _build_cluster_file(self, load: str, has_relay: bool, kind: str) -> ClusterFile:
         first = free_everywhere(self.layout.nodes, 11)
@@ -159,7 +168,7 @@ class Deployment:
         elif self.layout.routing:
             router = {"node": "n0", "port": first + 4, "script": str(Path(__file__).with_name("router.py"))}
             router |= {"args": {"fake-faults": str(self.get_faults_dir("router"))}, "env": {"PYTHONPATH": str(ROOT)}}
-            keys["router"] = {**router, **self.layout.routing, "relay": has_relay}
+            keys["router"] = {**router, **self.layout.routing}
         file = cluster_file(self.layout.nodes, cache=self.settings.has_cache, first=first, groups=groups)
         return file.changed(keys)
 

@@ -71,7 +71,13 @@ class Trial:
     def __init__(self, run: Run, supervisor: str, timeouts: Timeouts, http: aiohttp.ClientSession) -> None:
         self._run, self.timeouts, self.http = run, timeouts, http
         self.deployment = Deployment(
-            LAYOUTS[run.layout], run.fault.settings, timeouts, run.load, run.has_relay, run.kind
+            LAYOUTS[run.layout],
+            run.fault.settings,
+            timeouts,
+            run.load,
+            run.has_relay,
+            run.kind,
+            supervisor == "yrnode",
         )
         self.judge = Judge(http, self.deployment.urls, f"{run.seed} {run.name}")
         self._supervisor = SUPERVISORS[supervisor](self.deployment, http)

@@ -56,7 +56,7 @@ def run_week(site: Site, args: argparse.Namespace, week: Week) -> None:
     site.start()
     site.wait_for_full_strength()
     site.wait("the address", site.list_address_holders)
-    with Client(site.outside, URL, MODEL, site.has_relay, duration_s + MAX_DURATION_S) as client:
+    with Client(site.outside, URL, MODEL, waits=True, max_duration_s=duration_s + MAX_DURATION_S) as client:
         week.requests = client.requests
         run_steps(site, plan, week)
     observation.read_messages(site, week)
@@ -69,7 +69,7 @@ def save_record(week: Week) -> None:
 
 def describe_seed(args: argparse.Namespace) -> str:
     """Return the seed of a random run, and the command that repeats the run."""
-    flags = [f"--minutes={args.minutes}", f"--seed={args.seed}", *(["--relay"] if args.relay else [])]
+    flags = [f"--minutes={args.minutes}", f"--seed={args.seed}"]
     only = [f"ONLY={args.only.replace('$', '$$')}"] if args.only else []
     command = shlex.join(["make", "week", f"KIND={args.kind}", *only, f"ARGS={' '.join(flags)}"])
     return f"seed {args.seed}; to repeat the run: {command}"
@@ -79,7 +79,6 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.week", description=__doc__)
     parser.add_argument("--only", default="", metavar="REGEX", help="the steps whose name matches")
     parser.add_argument("--keep", action="store_true", help="keep the logs, also if all targets are met")
-    parser.add_argument("--relay", action="store_true", help="with a relay, and a client that keeps its connections")
     parser.add_argument("--kind", choices=["vllm-router", "relay"], default="vllm-router", help="of the routers")
     parser.add_argument("--minutes", type=int, help="run the steps in a random order for this long")
     parser.add_argument("--seed", type=int, help="of the random order; by default a new one")
@@ -97,9 +96,9 @@ def main() -> int:
     args = parse_arguments(sys.argv[1:])
     if args.minutes:
         print(f"week: {describe_seed(args)}", file=sys.stderr)
-    site = Site(args.relay, args.kind)
+    site = Site(args.kind)
     print(f"week: the logs are in {site.dir}", file=sys.stderr)
-    week = Week(has_relay=site.has_relay)
+    week = Week()
     with ExitStack() as at_end:
         at_end.callback(site.stop)
         at_end.callback(save_record, week)

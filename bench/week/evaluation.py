@@ -9,7 +9,6 @@ from bench.week.record import Headline, Request, Step, Week
 
 MIN_OUTAGE_S = 1.0
 """Four requests in a row. Fewer also fail while one of two replicas serves."""
-AVAILABILITY_POINTS = 0.5
 NOTIFY_S = 15.0
 MAX_COPIES = 2
 """Of one message, while nodes cannot reach each other."""
@@ -89,17 +88,11 @@ def count_copies(messages: Sequence[Headline]) -> Iterator[tuple[Headline, int]]
 
 
 def list_missed_targets(week: Week) -> Iterator[str]:
-    may_be_lost = has_lost_relay if week.has_relay else is_excused
     for step in week.steps:
         yield from (f"{step.name}: {problem}" for problem in step.problems)
-        if lost := [r for r in list_lost_requests(week, step) if not may_be_lost(r, step)]:
+        if lost := [r for r in list_lost_requests(week, step) if not has_lost_relay(r, step)]:
             after_s = lost[0].sent_at - (step.fault_at or step.began_at)
             yield f"{step.name}: {len(lost)} more requests lost; the first after {after_s:.1f} s: {lost[0].error}"
-    own = compute_availability(week.requests)
-    for node, figure in week.availability.items():
-        # Behind a relay, the client only waits while nothing serves.
-        if abs(figure - own) > AVAILABILITY_POINTS and not week.has_relay:
-            yield f"availability: {node} reports {figure:.2f} %, and the client has measured {own:.2f} %"
     if len(set(week.availability.values())) > 1:
         yield f"availability: the nodes differ: {week.availability}"
     yield from _list_missed_notifications(week)

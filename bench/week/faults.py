@@ -99,9 +99,6 @@ class Faults:
         """Power off the one that has the traffic. Open connections stay with their relay when the address moves."""
         site = self.site
         holder = site.find_address_holder()
-        if not site.has_relay:
-            self._power_off(step, holder)
-            return
         node = max(
             site.list_nodes(site.relay_component), key=lambda name: len(list_client_ports(site.switch.nodes[name]))
         )

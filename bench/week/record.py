@@ -73,5 +73,4 @@ class Week:
     headlines: list[Headline] = field(default_factory=list)
     messages: dict[str, list[Headline]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
-    has_relay: bool = False
     availability: dict[str, float] = field(default_factory=dict)

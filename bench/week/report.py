@@ -12,7 +12,7 @@ def format_step(week: Week, step: Step) -> str:
     last = f"{max(r.sent_at for r in lost) - step.fault_at:.1f} s" if lost and step.fault_at else ""
     slowest_s = evaluation.measure_slowest_answer(week, step)
     pause_s = max((r.pause_s for r in week.requests if step.began_at <= r.ended_at < step.ended_at), default=0.0)
-    notes = [*step.notes, *([f"a stream paused for {pause_s:.1f} s"] if week.has_relay and pause_s > 1 else [])]
+    notes = [*step.notes, *([f"a stream paused for {pause_s:.1f} s"] if pause_s > 1 else [])]
     return f"| {step.name} | {failed} | {len(lost) - failed} | {last} | {slowest_s:.0f} s | {'; '.join(notes)} |"
 
 

@@ -75,15 +75,13 @@ def _build_settings(notify: dict[str, Any], kind: str) -> ClusterFile:
 class Site(RunningCluster):
     """`settings`: the operator's copy of the cluster file. The nodes keep the file of the first day."""
 
-    def __init__(self, has_relay: bool = False, kind: str = "vllm-router") -> None:
-        self.has_relay = has_relay or kind == "relay"
+    def __init__(self, kind: str = "vllm-router") -> None:
         self.relay_component = "router" if kind == "relay" else "relay"
         self.switch = netns.Switch(NODES)
         self.outside = self.switch.add_host("outside", OUTSIDE_ADDRESS)
         with self.outside.entered():
             self.receiver = WebhookReceiver(OUTSIDE_ADDRESS)
         self.settings = _build_settings(self.receiver.build_settings(), kind)
-        self.settings["router"]["relay"] = self.has_relay
         super().__init__(self.settings, NODES, Machine)
         self["n1"].config.chmod(0o600)
 

@@ -30,12 +30,15 @@ def list_missed(week):
         ((50, 50.25), ["reboot: 1 more requests lost; the first after 50.0 s: reset"]),
     ],
 )
-def test_only_requests_in_flight_and_of_the_next_seconds_are_excused(lost, missed):
-    assert list_missed(create_week(lost)) == missed
+def test_a_killed_relay_excuses_only_requests_in_flight_and_of_the_next_seconds(lost, missed):
+    week = create_week(lost)
+    week.steps[1].refuses_connections = True
+    assert list_missed(week) == missed
 
 
 def test_a_long_request_of_the_previous_step_counts_for_the_fault_that_has_ended_it():
     week = create_week((99, 99.25), duration_s=20)
+    week.steps[1].refuses_connections = True
     assert [len(evaluation.list_lost_requests(week, step)) for step in week.steps] == [0, 1]
     assert list_missed(week) == []
 
@@ -53,7 +56,6 @@ def test_a_long_request_of_the_previous_step_counts_for_the_fault_that_has_ended
 )
 def test_behind_a_relay_only_the_connections_of_a_dead_one_may_lose_requests(sent_at, ended_at, port, is_missed):
     week = create_week()
-    week.has_relay = True
     week.steps[1].dead_ports = (40001,)
     week.requests.append(Request(sent_at, ended_at, Outcome.CUT, port=port))
     assert bool(list_missed(week)) == is_missed
@@ -63,7 +65,6 @@ def test_behind_a_relay_only_the_connections_of_a_dead_one_may_lose_requests(sen
 @pytest.mark.parametrize(("sent_at", "port", "is_missed"), [(111, 0, False), (118, 0, True), (111, 40002, True)])
 def test_a_killed_relay_may_refuse_connections_until_the_address_has_moved(sent_at, port, is_missed):
     week = create_week()
-    week.has_relay = True
     week.steps[1].refuses_connections = True
     week.requests.append(Request(sent_at, sent_at, Outcome.FAILED, port=port))
     assert bool(list_missed(week)) == is_missed
@@ -86,11 +87,9 @@ def test_single_failures_are_no_outage():
     assert evaluation.compute_availability(week.requests) == pytest.approx(98.0)
 
 
-@pytest.mark.parametrize(
-    ("figures", "count"), [((98.5, 98.5), 0), ((98.9, 98.9), 0), ((99.1, 99.1), 2), ((98.5, 98.6), 1)]
-)
-def test_availability_must_be_near_that_of_the_client_and_equal_on_all_nodes(figures, count):
-    week = create_week((110, 113))
+@pytest.mark.parametrize(("figures", "count"), [((98.5, 98.5), 0), ((98.5, 98.6), 1)])
+def test_availability_must_be_equal_on_all_nodes(figures, count):
+    week = create_week()
     week.availability = dict(zip(("n1", "n2"), figures, strict=True))
     assert len(list_missed(week)) == count
 

@@ -42,7 +42,7 @@ def test_a_dead_machine_returns_before_the_run_ends(monkeypatch):
     ]
 
 
-@pytest.mark.parametrize("words", [[], ["--seed=0", "--relay", "--kind=relay", "--only=reboot n1|dead rank"]])
+@pytest.mark.parametrize("words", [[], ["--seed=0", "--kind=relay", "--only=reboot n1|dead rank"]])
 def test_the_printed_command_repeats_the_run(words):
     args = parse_arguments(["--minutes=5", *words])
     command = shlex.split(describe_seed(args).partition("to repeat the run: ")[2])

@@ -69,6 +69,7 @@ SCENARIOS = {
     "guides/upgrading.md": (
         "upgrade/test_upgrade_one_node.py::"
         f"test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache[{LAST_RELEASE}]",
+        "upgrade/test_bare_router.py::test_vllm_router_runs_on_until_the_named_command_brings_the_relay",
     ),
     "reference/failures.md": (
         "incidents/test_rank_rows.py::test_a_killed_rank[short]",

@@ -63,7 +63,8 @@ def test_a_duration_means_the_same_everywhere(monkeypatch, text, seconds):
 
 @pytest.mark.parametrize(("word", "is_on"), [("yes", True), ("On", True), ('"true"', True), ("no", False)])
 def test_a_boolean_means_the_same_everywhere(word, is_on):
-    file = f"{FILE}datasystem: {word}\nrouter: {{node: a, kind: vllm-router, relay: {word}}}"
+    kind = "vllm-router" if is_on else "command, argv: route"
+    file = f"{FILE}datasystem: {word}\nrouter: {{node: a, kind: {kind}, relay: {word}}}"
     cluster = parse_for_host(file)
     assert cluster.datasystem.enabled == bool(cluster.router.relay) == is_on
     assert list(find_newer_settings(cluster, file, THIRD_VERSION, {})) == ["the spelling of router.relay"]

@@ -229,7 +229,7 @@ def test_prefill_and_decode_have_the_relay_and_the_proxy_in_a_comment(file: Path
     router = load_cluster(file).router
     assert router is not None
     assert (router.kind, router.script, len(router.nodes)) == ("relay", None, 3)
-    proxy = load_with_proxy(file, relay=True).router
+    proxy = load_with_proxy(file).router
     assert (proxy.kind, proxy.relay is not None) == ("ascend-proxy", True)
 
 

@@ -321,7 +321,7 @@ CONTRADICTIONS = {
     FILE + "router: {node: n7, kind: vllm-router}\n": "4: router.node: there is no node n7; known: n0, n1",
     FILE + "router: {node: n0, kind: vllm-router, groups: [x]}\n": "4: router.groups[0]: there is no group x; "
     "known: serve",
-    FILE + "router: {node: n0}\n": (
+    FILE + "router: {node: n0, kind: ascend-proxy}\n": (
         "4: router: ascend-proxy needs script; set it to the path of vllm-ascend's proxy, "
         "or kind: relay, which needs none"
     ),

@@ -80,7 +80,7 @@ EXPECTED = {
     "layerwise-proxy": [
         "21 0,1 vllm serve /srv/w/heron --port 7001 --tensor-parallel-size 2 "
         + format_kv(build_mooncake("producer", 25100, **LAYERWISE)),
-        "21 - python /srv/tools/load_balance_proxy_layerwise_server_example.py --host 192.0.2.21 --port 7003 "
+        "21 - python /srv/tools/load_balance_proxy_layerwise_server_example.py --host 192.0.2.21 --port 7002 "
         "--max-retries 1 "
         "--prefiller-hosts 192.0.2.21 --prefiller-ports 7001 --decoder-hosts 192.0.2.22 --decoder-ports 7002",
         "22 2,3 vllm serve /srv/w/heron --port 7002 --tensor-parallel-size 2 "

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from yrnode.cli.main import main
+from yrnode.config.entry_access import guards_first_router
+from yrnode.config.load import parse_cluster_file
 from yrnode.config.yaml import parse_yaml
 from yrnode.importer.cluster_file import import_scripts
 
@@ -176,12 +178,12 @@ def test_a_command_that_ends_is_no_service(convert: Import, command: str) -> Non
         ),
         (
             f"vllm-router --host {A} --vllm-pd-disaggregation --prefill http://{B}:8000 --decode http://{A}:8000",
-            {"kind": "vllm-router", "prefill": "prefill", "decode": "decode", "relay": True},
+            {"kind": "vllm-router", "prefill": "prefill", "decode": "decode"},
         ),
         (
             f"{SAMPLE} --host {A} --port 81 --prefiller-hosts {A} {B} --prefiller-ports 8000 8000 "
             f"--decoder-hosts {A} {B} --decoder-ports 8000 8000",
-            {"kind": None, "groups": ["serve", "serve2"], "prefill": None, "relay": None},
+            {"kind": "ascend-proxy", "groups": ["serve", "serve2"], "prefill": None},
         ),
         (
             f"python /x/my.py --host {A} --port 81 --server-hosts {B} --server-ports 8000",
@@ -202,16 +204,16 @@ LAYERWISE = "python /x/load_balance_proxy_layerwise_server_example.py"
 
 
 @pytest.mark.parametrize(
-    ("proxy", "relay", "unused"),
+    ("proxy", "own_port", "unused"),
     [
-        (f"{SAMPLE} --port 81", True, "script, relay"),
-        (f"{SAMPLE} --max-retries 5", True, "script, relay, args"),
-        (f"{LAYERWISE} --port 81", True, ""),
-        (LAYERWISE, {"router_port": 8003}, ""),
+        (f"{SAMPLE} --port 81", 81, "script"),
+        (f"{SAMPLE} --max-retries 5", 8000, "script, args"),
+        (f"{LAYERWISE} --port 81", 82, ""),
+        (LAYERWISE, 8002, ""),
     ],
 )
 def test_the_relay_is_put_in_front_of_prefill_and_decode(
-    convert: Import, proxy: str, relay: object, unused: str
+    convert: Import, proxy: str, own_port: int, unused: str
 ) -> None:
     lists = f"--prefiller-hosts {A} --prefiller-ports 8001 --decoder-hosts {B} --decoder-ports 8002"
     files = {
@@ -220,7 +222,11 @@ def test_the_relay_is_put_in_front_of_prefill_and_decode(
         f"{A}/proxy.sh": f"{proxy} --host {A} {lists}",
     }
     file = convert(files)
-    assert (file["router"]["script"], file["router"]["relay"]) == (proxy.split()[1], relay)
+    assert file["router"]["script"] == proxy.split()[1]
+    cluster = parse_cluster_file(file["text"].encode(), "file", Path("/")).cluster
+    assert cluster.router.has_added_relay
+    assert cluster.router.own_port == own_port
+    assert not guards_first_router(cluster)
     assert import_scripts(list(files), None).next_steps[-1].partition("set kind: relay, and remove ")[2] == unused
 
 

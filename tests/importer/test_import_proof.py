@@ -21,7 +21,7 @@ SCRIPTS = {
     f"{A}/worker.sh": f"{WORKER} {A}:18481",
     f"{B}/worker.sh": f"{WORKER} {B}:18481",
     f"{A}/master.sh": f"PGPASSWORD={SECRET} LEVEL=1 pool_master --port 5000 --url db://x:{SECRET}@h",
-    f"{A}/proxy.sh": f"python /x/proxy.py --host {A} --port 7000 --max-retries 2 "
+    f"{A}/proxy.sh": f"python /x/proxy.py --host {A} --port 7000 --workers 2 "
     f"--prefiller-hosts {A} {A} --prefiller-ports 7101 7100 --decoder-hosts {B} --decoder-ports 8000",
     **{
         f"{A}/p{rank}.sh": f"""source /opt/env.sh
@@ -64,7 +64,7 @@ groups:
     model: /m
     args: {{api-server-count: 2, no-async-scheduling: true, kv-transfer-config: {CONSUMER}}}
     env: {{VLLM_API_KEY: {SECRET}}}
-router: {{node: a, port: 7000, script: /x/proxy.py, prefill: prefill, decode: decode, args: {{max-retries: 2}}}}
+router: {{node: a, port: 7000, script: /x/proxy.py, prefill: prefill, decode: decode, args: {{workers: 2}}}}
 """
 
 
@@ -123,8 +123,8 @@ def test_the_right_file_has_only_intended_differences():
         ("    unset: [LD_PRELOAD]\n", "", {"LD_PRELOAD"}),
         ("/opt/env.sh", "/opt/other.sh", {"source /opt/env.sh", "source /opt/other.sh"}),
         ("cluster: c", "cluster: c\nbin: {vllm: /opt/bin/vllm}", {"the program"}),
-        ("max-retries: 2", "max-retries: 3", {"--max-retries"}),
-        ("node: a, port: 7000", "node: b, port: 7000", {"the node", "--host"}),
+        ("workers: 2", "workers: 3", {"--workers"}),
+        ("node: a, port: 7000", "node: b, port: 7000", {"the node"}),
         ("--port, 5000", "--port, 5001", {"--port"}),
         (f"x:{SECRET}@h", "x:other-5678@h", {"--url"}),
         (f"PGPASSWORD: {SECRET}", "PGPASSWORD: other-5678", {"PGPASSWORD"}),
@@ -163,16 +163,16 @@ def test_a_missing_process_is_reported(old, new, missing):
 
 
 def test_a_note_names_the_line_and_both_values():
-    first, second = prove(SCRIPTS, FILE.replace("[4, 5]", "[4, 6]").replace("retries: 2", "retries: 3"))[1]
-    assert str(first).startswith(f"{A}/proxy.sh:1: --max-retries: the script has 2, but router gets 3; ")
+    first, second = prove(SCRIPTS, FILE.replace("[4, 5]", "[4, 6]").replace("workers: 2", "workers: 3"))[1]
+    assert str(first).startswith(f"{A}/proxy.sh:1: --workers: the script has 2, but router gets 3; ")
     assert str(second).startswith(f"{A}/p1.sh:2: ASCEND_RT_VISIBLE_DEVICES: the script has 5, but prefill gets 6; ")
 
 
 @pytest.mark.parametrize(("kind", "count"), [("unresolved", 1), ("not_read", 0), ("dropped", 1)])
 def test_only_a_note_that_needs_the_operator_replaces_that_of_the_proof(kind, count):
     notes = ImportNotes()
-    getattr(notes, kind).add(ScriptLine(f"{A}/proxy.sh", 1), "--max-retries 2", "a reason")
-    assert len(prove(SCRIPTS, FILE.replace("retries: 2", "retries: 3"), notes)[1]) == count
+    getattr(notes, kind).add(ScriptLine(f"{A}/proxy.sh", 1), "--workers 2", "a reason")
+    assert len(prove(SCRIPTS, FILE.replace("workers: 2", "workers: 3"), notes)[1]) == count
 
 
 def test_an_invalid_file_is_reported():

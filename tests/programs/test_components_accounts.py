@@ -49,10 +49,16 @@ def text(etcd: str = "", router: str = "", a: str = "", b: str = "") -> str:
 @pytest.mark.parametrize(
     ("written", "expected"),
     [
-        ({}, {"etcd": "yrnode-etcd", "router": "yrnode-router"}),
+        ({}, {"etcd": "yrnode-etcd", "router": "yrnode-router", "relay": "yrnode-router"}),
         ({"etcd": "root", "router": "root"}, {}),
-        ({"etcd": "bob", "router": "ann", "a": "ann"}, {"etcd": "bob", "router": "ann", "rank/a/0": "ann"}),
-        ({"a": "nosuch"}, {"etcd": "yrnode-etcd", "router": "yrnode-router", "rank/a/0": "nosuch"}),
+        (
+            {"etcd": "bob", "router": "ann", "a": "ann"},
+            {"etcd": "bob", "router": "ann", "relay": "ann", "rank/a/0": "ann"},
+        ),
+        (
+            {"a": "nosuch"},
+            {"etcd": "yrnode-etcd", "router": "yrnode-router", "relay": "yrnode-router", "rank/a/0": "nosuch"},
+        ),
     ],
 )
 def test_the_user_of_each_component(
@@ -66,7 +72,7 @@ def test_defaults_need_the_user_and_the_capabilities(
     create_host: HostOf, users: dict[str, int], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     del users["yrnode-etcd"]
-    assert [n for n, s in by_name(create_host(text())).items() if s.account] == ["router"]
+    assert [n for n, s in by_name(create_host(text())).items() if s.account] == ["router", "relay"]
     private = tmp_path / "private"
     private.mkdir(mode=0o700)
     trial = f"{text()}state_dir: {private}/state"

@@ -104,7 +104,7 @@ def test_no_prompt_goes_through_a_router_that_gives_it_to_decode(create_host: Ho
 @pytest.mark.parametrize(
     ("name", "off"),
     [
-        ("rank.canary", {"rank.canary", "rank.cache", "rank.answers", "rank.speed", "rank.template"}),
+        ("rank.canary", {"rank.canary", "rank.cache", "rank.answers", "rank.speed", "rank.template", "rank.resume"}),
         ("rank.answers", {"rank.answers"}),
         ("rank.cache", {"rank.cache"}),
         ("rank.generate", {"rank.generate"}),

@@ -31,6 +31,7 @@ SPLIT = f"""{NODES}
   d: {{ranks: {{n1: 2}}, devices: {{n1: [2, 3]}}, port: 6700, model: m, DMORE}}
 router: {{node: n0, prefill: p, decode: d, port: 8000, """
 ONE = f"{NODES}  g: {{ranks: {{n0: 1, n1: 1}}, model: m}}\nrouter: {{node: n0, "
+NO_RETRIES = "--disable-retries --disable-circuit-breaker"
 
 
 def router(host_of: HostOf, text: str) -> ComponentSpec:
@@ -41,13 +42,14 @@ def test_the_sample_proxy_starts_with_all_backends(create_host: HostOf) -> None:
     spec = router(create_host, SPLIT + "script: /opt/proxy.py, args: {workers: 2, waiting-retry-interval: false}")
     words = " ".join(spec.argv)
     assert words == (
-        "/bin/sh -u /opt/proxy.py --host 10.0.0.1 --port 8000 --prefiller-hosts 10.0.0.1 10.0.0.2 "
-        "--prefiller-ports 6600 6600 --decoder-hosts 10.0.0.2 10.0.0.2 --decoder-ports 6700 6701 --workers 2"
+        "/bin/sh -u /opt/proxy.py --host 127.0.0.1 --port 8000 --prefiller-hosts 10.0.0.1 10.0.0.2 "
+        "--prefiller-ports 6600 6600 --decoder-hosts 10.0.0.2 10.0.0.2 --decoder-ports 6700 6701 --workers 2 "
+        "--max-retries 1"
     )
-    assert [c.params["url"] for c in spec.gates] == ["http://10.0.0.1:8000/healthcheck"]
+    assert [c.params["url"] for c in spec.gates] == ["http://127.0.0.1:8000/healthcheck"]
     assert "OPENAI_API_KEY" not in spec.env
     again = router(create_host, SPLIT + "script: /opt/proxy.py")
-    assert " ".join(again.argv).endswith("--waiting-retry-interval 1")
+    assert " ".join(again.argv).endswith("--waiting-retry-interval 1 --max-retries 1")
 
 
 def test_the_sample_proxy_has_time_to_import_vllm(create_host):
@@ -96,18 +98,20 @@ def test_backends_that_the_sample_proxy_does_not_support_are_rejected(create_hos
 def test_vllm_router_starts_without_backends(create_host: HostOf) -> None:
     spec = router(create_host, SPLIT + "kind: vllm-router, args: {policy: round_robin, prometheus-port: 29100}")
     words = " ".join(spec.argv)
-    assert words == ("/bin/sh --host 10.0.0.1 --port 8000 --enable-igw --policy round_robin --prometheus-port 29100")
-    assert [c.params["url"] for c in spec.gates] == ["http://10.0.0.1:8000/health"]
+    assert words == (
+        f"/bin/sh --host 127.0.0.1 --port 8000 --enable-igw --policy round_robin --prometheus-port 29100 {NO_RETRIES}"
+    )
+    assert [c.params["url"] for c in spec.gates] == ["http://127.0.0.1:8000/health"]
     metrics = RequiredPort("127.0.0.1", 29100, "router.args.prometheus-port")
-    assert spec.required_ports == (RequiredPort("10.0.0.1", 8000, "router.port"), metrics)
+    assert spec.required_ports == (RequiredPort("127.0.0.1", 8000, "router.relay.router_port"), metrics)
     # Otherwise the process title overwrites the mark in the environment.
     assert spec.env["SPT_NOENV"] == "1"
 
 
 def test_vllm_router_of_one_group(create_host: HostOf) -> None:
     spec = router(create_host, ONE + "kind: vllm-router, args: {host: 0.0.0.0}")
-    assert " ".join(spec.argv) == "/bin/sh --host 0.0.0.0 --port 8000"
-    assert (spec.url, spec.required_ports[1].port) == ("http://10.0.0.1:8000", 29000)
+    assert " ".join(spec.argv) == f"/bin/sh --host 127.0.0.1 --port 8001 {NO_RETRIES}"
+    assert (spec.url, spec.required_ports[1].port) == ("http://127.0.0.1:8001", 29000)
 
 
 def test_another_node_has_no_router(create_host: HostOf) -> None:
@@ -191,7 +195,7 @@ def test_the_key_for_vllm_router(create_host, of_ranks, own, for_health, for_com
     assert params["completion"]["key"] == for_completions
 
 
-HELP = "--host --port --policy --intra-node-data-parallel-size"
+HELP = f"--host --port --policy --intra-node-data-parallel-size {NO_RETRIES}"
 TWO_ENGINES = "args: {intra-node-data-parallel-size: 2}"
 
 

@@ -170,6 +170,8 @@ DIFFERENCES = [
     Difference(EIGHT, RANKS, "shell: 2>&1 | tee glm.log", True, None, PIPE),
     Difference(EIGHT, RANKS, "shell: rm -rf ~/ascend", True, None, "a node's second rank removes the first's logs"),
     # the proxy
+    Difference(EIGHT, ROUTER, "--host", "{ip}", "127.0.0.1", "the relay has its address, and is the only client"),
+    Difference(EIGHT, ROUTER, "--max-retries", None, "1", "only the relay repeats a request"),
     Difference(EIGHT, ROUTER, "--waiting-retry-interval", None, "1", "it takes members within a second, not ten"),
     Difference(EIGHT, ROUTER, "shell: > proxy.log &", True, None, BY_CHECKS),
 ]
@@ -268,7 +270,7 @@ def test_a_process_is_started_as_in_the_guide(deployment: str, process: str) -> 
 
 @pytest.mark.parametrize("deployment", DEPLOYMENTS)
 def test_every_node_runs_the_processes_of_the_guide(deployment: str) -> None:
-    members = {"p1:etcd", "p2:etcd"} if deployment in EIGHT else set()
+    members = {"p0:relay", "p1:etcd", "p2:etcd"} if deployment in EIGHT else set()
     assert ours(deployment).keys() == DEPLOYMENTS[deployment]().keys() | members
 
 

@@ -40,10 +40,16 @@ def get_params(spec, check):
     return next(found.params for found in spec.checks if found.name == check)
 
 
-@pytest.mark.parametrize(("kind", "more"), [("ascend-proxy", " --waiting-retry-interval 1"), ("layerwise-proxy", "")])
-def test_a_proxy_gets_every_server_and_only_flags_that_it_has(create_host, kind, more):
+@pytest.mark.parametrize(
+    ("kind", "address", "more"),
+    [
+        ("ascend-proxy", "127.0.0.1 --port 8000", " --waiting-retry-interval 1"),
+        ("layerwise-proxy", "10.0.0.1 --port 8001", ""),
+    ],
+)
+def test_a_proxy_gets_every_server_and_only_flags_that_it_has(create_host, kind, address, more):
     router = by_name(create_several(create_host, kind))["router"]
-    assert " ".join(router.argv) == f"/bin/sh /p.py --host 10.0.0.1 --port 8000 {BACKENDS}{more}"
+    assert " ".join(router.argv) == f"/bin/sh /p.py --host {address} {BACKENDS}{more} --max-retries 1"
     assert get_params(router, "health")["url"].endswith("/healthcheck")
 
 

@@ -30,8 +30,9 @@ from yrnode.relay.key_ring import KeyRing
 from yrnode.relay.protocol.messages import NO_KEY
 from yrnode.store import codec
 
-RELAY = {"router.relay": True}
-OLD = {**RELAY, "env.VLLM_API_KEY": "old"}
+COMMAND = {"router.kind": "command", "router.argv": ["route"]}
+"""The only kind that can lack a relay."""
+OLD = {"env.VLLM_API_KEY": "old"}
 NEW = {"env.VLLM_API_KEY": "new"}
 PROXY = {"router.kind": "ascend-proxy", "router.script": "/proxy.py"}
 STAGES = {"router.groups": None, "router.prefill": "blue", "router.decode": "green"}
@@ -59,11 +60,11 @@ def list_warnings(loaded, *, is_new=True):
 @pytest.mark.parametrize(
     ("edits", "keys"),
     [
-        (RELAY, [NO_KEY]),
+        ({}, [NO_KEY]),
         (OLD, ["old"]),
         (OLD | in_both_groups("args.api-key", ["a", "b"]), ["a", "b"]),
         (OLD | in_both_groups("args.api-key", False), ["old"]),
-        (RELAY | STAGES | {"groups.blue.env.VLLM_API_KEY": "of-prefill"}, ["of-prefill"]),
+        (STAGES | {"groups.blue.env.VLLM_API_KEY": "of-prefill"}, ["of-prefill"]),
     ],
 )
 def test_the_relay_demands_the_keys_of_the_ranks(edits, keys):
@@ -104,7 +105,7 @@ def list_key_notices(two):
     return [(notice["kind"], notice["values"]["groups"]) for notice in notices if notice["kind"].endswith("-key")]
 
 
-@pytest.mark.parametrize(("before", "notice"), [(OLD, "old-key"), (RELAY, "no-key")])
+@pytest.mark.parametrize(("before", "notice"), [(OLD, "old-key"), ({}, "no-key")])
 @pytest.mark.parametrize("how", ["fenced", "stopped", "failed", "lost", "restarting", "without a daemon"])
 def test_a_replaced_key_ends_with_the_last_rank_that_may_run(before, notice, how):
     two = TwoRevisions(NEW, before)
@@ -175,7 +176,7 @@ def test_the_key_of_the_next_model_does_not_open_the_present_one():
 
 
 def test_a_failed_script_does_not_open_the_entry():
-    two = TwoRevisions({}, RELAY)
+    two = TwoRevisions({})
     failed = RENDERER.render_revision(replace(two.loaded[0], error="key.sh failed"), two.loaded[1])
     two.state.revisions = replace(two.state.revisions, rendered={**two.state.revisions.rendered, two.old: failed})
     assert read_rules(two) is None
@@ -222,10 +223,10 @@ def test_an_entry_that_was_open_stays_so_with_a_warning(is_new, edits, is_guarde
 
 @pytest.mark.parametrize(
     ("before", "was_default", "is_default"),
-    [(RELAY, True, True), (RELAY, False, False), ({}, True, False), ({"router": None}, False, True)],
+    [({}, True, True), ({}, False, False), (COMMAND, True, False), ({"router": None}, False, True)],
 )
 def test_no_revision_closes_an_open_entry_by_default(before, was_default, is_default):
-    assert inherit_guard([load(1, before).cluster], load(2, RELAY).cluster, was_default=was_default) == is_default
+    assert inherit_guard([load(1, before).cluster], load(2).cluster, was_default=was_default) == is_default
 
 
 def test_the_state_of_a_node_shows_whether_its_cluster_is_new(tmp_path):
@@ -233,7 +234,7 @@ def test_the_state_of_a_node_shows_whether_its_cluster_is_new(tmp_path):
     RevisionFiles(tmp_path / "earlier").save_text(Revision(1, ""))
     RevisionFiles(tmp_path / "guarded").save_text(Revision(1, "", guards_entry=True))
     names = ("first format", "earlier", "guarded", "empty")
-    assert [name for name in names if guards_by_default(tmp_path / name)] == ["guarded", "empty"]
+    assert [name for name in names if guards_by_default(tmp_path / name, load(1).cluster)] == ["guarded", "empty"]
 
 
 def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():
@@ -254,12 +255,12 @@ def test_gateways_take_effect_without_a_rollout():
 @pytest.mark.parametrize(
     ("edits", "text"),
     [
-        ({"router.guard": True}, "add relay: true"),
-        ({"router.paths": ["/metrics"]}, "add relay: true"),
-        *(({**RELAY, "router.paths": [path]}, "not a plain path") for path in ("metrics", "/a/../b", "/a?b", "/a b")),
-        ({**RELAY, "router.paths": ["/workers"]}, "only nodes"),
-        ({"router.gateways": ["10.0.0.5"]}, "add relay: true"),
-        *(({**RELAY, "router.gateways": [text]}, "not an IP address") for text in ("nginx", "10.0.0.5/8", "")),
+        ({**COMMAND, "router.guard": True}, "only a relay"),
+        ({**COMMAND, "router.paths": ["/metrics"]}, "only a relay"),
+        *(({"router.paths": [path]}, "not a plain path") for path in ("metrics", "/a/../b", "/a?b", "/a b")),
+        ({"router.paths": ["/workers"]}, "only nodes"),
+        ({**COMMAND, "router.gateways": ["10.0.0.5"]}, "only a relay"),
+        *(({"router.gateways": [text]}, "not an IP address") for text in ("nginx", "10.0.0.5/8", "")),
     ],
 )
 def test_what_is_rejected(edits, text):
@@ -277,10 +278,10 @@ def test_a_key_stands_on_no_command_line():
 @pytest.mark.parametrize(
     ("edits", "text"),
     [
-        (RELAY | {"groups.green.args.config": "/missing.yaml"}, "cannot read the config file of green"),
-        (NEW, "the endpoint is not authenticated"),
-        (RELAY | in_both_groups("args.api-key", ["a", "b"]), "command line of rank/blue/0"),
-        (RELAY | {"router.args.api-key": "a"}, "command line of router"),
+        ({"groups.green.args.config": "/missing.yaml"}, "cannot read the config file of green"),
+        (NEW | COMMAND, "the endpoint is not authenticated"),
+        (in_both_groups("args.api-key", ["a", "b"]), "command line of rank/blue/0"),
+        ({"router.args.api-key": "a"}, "command line of router"),
     ],
 )
 def test_check_warns_of_a_key_that_does_not_protect(edits, text):

@@ -178,7 +178,8 @@ def test_no_stage_is_known_to_be_down_without_the_daemon(monkeypatch):
 
 
 PROXY = {"router": {"node": "a", "script": "/proxy.py", "prefill": "blue", "decode": "green"}}
-RELAY = {"router.relay": True}
+COMMAND = {"router": {"node": "a", "kind": "command", "argv": ["proxy"], "prefill": "blue", "decode": "green"}}
+RELAY = {"router.relay.router_port": 8001}
 LAYERWISE = {"router.kind": "layerwise-proxy"}
 SCHEDULER = {"recompute_scheduler_enable": True}
 RECOMPUTE = {"groups.green.args.additional-config": SCHEDULER}
@@ -198,12 +199,13 @@ def start_decode_as(two, version):
     ("settings", "expected"),
     [
         ({}, []),
-        (PROXY, ["bare-proxy"]),
-        (PROXY | RECOMPUTE, ["bare-proxy"]),
-        (PROXY | RECOMPUTE | RELAY, []),
-        (PROXY | LAYERWISE | RELAY, []),
-        (PROXY | LAYERWISE | RELAY | NESTED, ["layerwise-preemption"]),
-        (PROXY | LAYERWISE | RECOMPUTE, ["bare-proxy", "layerwise-preemption"]),
+        (COMMAND, ["bare-proxy"]),
+        (COMMAND | RECOMPUTE, ["bare-proxy"]),
+        (COMMAND | RECOMPUTE | RELAY, []),
+        (PROXY | RECOMPUTE, []),
+        (PROXY | LAYERWISE, []),
+        (PROXY | LAYERWISE | NESTED, ["layerwise-preemption"]),
+        (PROXY | LAYERWISE | RECOMPUTE, ["layerwise-preemption"]),
     ],
 )
 def test_check_and_the_status_warn_alike(settings, expected):
@@ -215,13 +217,13 @@ def test_check_and_the_status_warn_alike(settings, expected):
 
 @pytest.mark.parametrize(("scheduler", "expected"), [({}, []), (RECOMPUTE, ["unprotected-decode"])])
 def test_the_status_names_a_decode_group_of_an_earlier_version(scheduler, expected):
-    two = TwoRevisions({}, PROXY | RELAY | scheduler)
+    two = TwoRevisions({}, PROXY | scheduler)
     start_decode_as(two, FOURTH_VERSION)
     assert list_notices(two) == expected
 
 
 def test_a_warning_lasts_until_the_router_and_decode_are_rolled_out():
-    two = TwoRevisions(RELAY, PROXY | RECOMPUTE)
+    two = TwoRevisions(RELAY, COMMAND | RECOMPUTE)
     start_decode_as(two, FIFTH_VERSION)
     assert set(list_notices(two)) == {"pending", "bare-proxy"}
     two.state.revisions = replace(two.state.revisions, router_revision=two.new)
@@ -229,6 +231,6 @@ def test_a_warning_lasts_until_the_router_and_decode_are_rolled_out():
 
 
 def test_a_check_of_the_file_alone_warns_and_succeeds(tmp_path, capsys):
-    (tmp_path / "cluster.yaml").write_text(load(1, PROXY).revision.text)
+    (tmp_path / "cluster.yaml").write_text(load(1, COMMAND).revision.text)
     assert main(["check", "--config", str(tmp_path / "cluster.yaml")]) == 0
     assert BARE_PROXY in capsys.readouterr().out

@@ -53,7 +53,7 @@ def test_the_relay_is_the_only_component_of_the_router():
         ({"router.env.A": "1"}, "router.env: kind: relay runs no second program"),
         ({"router.health": "/up"}, "router.health: kind: relay runs no second program"),
         ({"router.relay.router_port": 6600}, "router.relay.router_port: kind: relay runs no second program"),
-        ({"router.relay": False}, "router.relay: with kind: relay it cannot be off"),
+        ({"router.relay": False}, "router.relay: the relay cannot be off"),
         ({"router.script": "/proxy.py"}, "router.script: only the kinds"),
         ({"router.argv": ["r"]}, "router.argv: only kind: command"),
     ],

@@ -8,10 +8,11 @@ import signal
 
 import pytest
 
+from tests.support.cluster_file import address
 from tests.support.commands import call_yrnode
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import COMMAND, FAKE, relayed, send_deadly_among_streams
-from tests.support.revisions import SHORT_TRAFFIC_CHECK, change_file
+from tests.support.revisions import SHORT_TRAFFIC_CHECK, change_file, read_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import until
 
@@ -112,10 +113,7 @@ async def test_a_deadly_request_crashes_two_engines(tmp_path):
 
 
 async def test_planned_work_and_a_proxy_that_is_never_idle():
-    with relayed(REPLICAS, {**PROXY, "relay": False, "env": {"A": "1"}}) as node:
-        node.wait_for_state()
-        steps = await change(node, {"router.relay": True})
-        assert [step["target"] for step in steps] == ["blue", "green", "router"]
+    with relayed(REPLICAS, {**PROXY, "env": {"A": "1"}}) as node:
         node.wait_for_state()
         before = node.pids()
         async with losing_nothing(node):
@@ -124,16 +122,28 @@ async def test_planned_work_and_a_proxy_that_is_never_idle():
             assert [name for name, pid in node.pids().items() if pid != before[name]] == ["router"]
             await asyncio.to_thread(node.wait_for_state)
             os.kill(before["rank/blue/0"], signal.SIGKILL)
-            await until(lambda: node.status()["groups"]["blue"]["generation"] == 3)
+            await until(lambda: node.status()["groups"]["blue"]["generation"] == 2)
             await asyncio.to_thread(node.wait_for_state, seconds=120)
         await run_cli(node, "stop", "router", "--yes")
         node.wait("its stop", lambda: node.component("relay")["state"] == "stopped")
         await run_cli(node, "start", "router", "--yes")
         node.wait_for_state()
-        steps = await change(node, {"router.relay": False}, "--dry-run")
+
+
+async def test_the_relay_of_a_command_leaves_before_the_groups_change_and_returns_after_them():
+    with relayed(REPLICAS, COMMAND) as node:
+        node.wait_for_state()
+        router = read_file(node)["router"]
+        python, script, _, *ranks = router["argv"]
+        alone = [python, script, str(router["port"]), *ranks]
+        steps = await change(
+            node, {"router.relay": False, "router.argv": alone, "router.env.LISTEN_HOST": address(0)}
+        )
         assert [step["target"] for step in steps] == ["router", "blue", "green"]
-        await run_cli(node, "rollout", "router", "--yes")
         assert "relay" not in node.status()["components"]
+        steps = await change(node, {"router": router})
+        assert [step["target"] for step in steps] == ["blue", "green", "router"]
+        node.wait_for_state()
 
 
 @pytest.fixture(scope="module")

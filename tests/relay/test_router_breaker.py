@@ -15,7 +15,6 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.policy.revisions.report import build_revision_report
 
 FLAG = "--disable-circuit-breaker"
-RELAY = {"router.relay": True}
 RESTART = ["yrnode restart router"]
 REQUEST = {"model": "tiny", "prompt": "an ordinary prompt", "max_tokens": 10}
 BAD_REQUESTS = [{**REQUEST, "prompt": f"{ERROR_MARK} {number}"} for number in range(24)]
@@ -25,13 +24,12 @@ REPLICAS = {"blue": FAKE, "green": FAKE}
 @pytest.mark.parametrize(
     ("settings", "had_flag", "has_flag"),
     [
-        (RELAY, False, True),
-        ({}, False, False),
-        ({**RELAY, "router.kind": "ascend-proxy", "router.script": "/proxy.py"}, False, False),
-        ({**RELAY, "router.args.disable-circuit-breaker": True}, True, True),
-        ({**RELAY, "router.args.disable-circuit-breaker": False}, False, False),
-        ({**RELAY, "router.args.cb-failure-threshold": 100}, False, False),
-        ({**RELAY, "router.args.cb_timeout_duration_secs": 5}, False, False),
+        ({}, False, True),
+        ({"router.kind": "ascend-proxy", "router.script": "/proxy.py"}, False, False),
+        ({"router.args.disable-circuit-breaker": True}, True, True),
+        ({"router.args.disable-circuit-breaker": False}, False, False),
+        ({"router.args.cb-failure-threshold": 100}, False, False),
+        ({"router.args.cb_timeout_duration_secs": 5}, False, False),
     ],
 )
 def test_the_breaker_is_off_behind_a_relay_unless_the_file_configures_it(settings, had_flag, has_flag):
@@ -46,7 +44,7 @@ def list_advised_commands(two):
 
 
 def test_the_status_names_each_running_router_of_an_earlier_version():
-    two = TwoRevisions({}, RELAY)
+    two = TwoRevisions({})
     assert list_advised_commands(two) == []
     two.change("router", has_earlier_command=True)
     assert list_advised_commands(two) == [(RESTART, {})]

@@ -127,6 +127,17 @@ def test_a_key_reaches_only_its_model(kind, model, expected):
     assert describe_targets(create_balancer(kind, TWO), {"model": model}, access=access) == expected
 
 
+@pytest.mark.parametrize(("offered", "expected"), [((), "router"), (("key",), "b")])
+def test_a_request_without_the_ranks_key_stays_with_the_router_that_adds_it(offered, expected):
+    ring = KeyRing()
+    groups = {
+        group: {"models": names, "keys": ["key"], "next_keys": [], "generation": ""} for group, names in ONE.items()
+    }
+    ring.update({"groups": groups, "has_outdated_router": False})
+    balancer = create_balancer("ascend-proxy", ONE, avoided=["a"])
+    assert describe_targets(balancer, BIG, access=Access(ring, offered, ring.find_groups(offered))) == expected
+
+
 def test_a_state_without_ranks_keeps_the_last_ones():
     balancer = create_balancer("relay", ONE)
     balancer.update({"models": ONE})

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import os
 import sys
 
 import aiohttp
@@ -32,4 +33,5 @@ def create_app(urls: list[str]) -> web.Application:
 
 
 if __name__ == "__main__":
-    web.run_app(create_app(sys.argv[2:]), host="127.0.0.1", port=int(sys.argv[1]), handler_cancellation=True)
+    host = os.environ.get("LISTEN_HOST", "127.0.0.1")
+    web.run_app(create_app(sys.argv[2:]), host=host, port=int(sys.argv[1]), handler_cancellation=True)

@@ -18,6 +18,7 @@ VERSION_0_2_0 = "66112e3f"
 VERSION_0_3_0 = "2ac813c2"
 VERSION_0_4_0 = "b66a8e4d"
 VERSION_0_5_0 = "75924cd1"
+VERSION_0_6_0 = "e57ebd6b"
 VERSIONS = {
     FORMAT_2: "0.1.0",
     VERSION_0_2_0: "0.2.0",

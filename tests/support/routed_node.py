@@ -27,7 +27,7 @@ def routed_file(
 ) -> ClusterFile:
     """One node with a router, and groups of one rank. `groups`: their further keys, by name.
 
-    Unless `router` has a `kind`, it is the sample proxy.
+    Unless `router` has a `kind`, it is the sample proxy behind the relay.
     """
     first = free_everywhere(1, 6 + len(groups))
     placed = {

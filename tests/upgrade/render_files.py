@@ -25,7 +25,8 @@ ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
 
 def render_file(base, text, version=__version__, **stored):
     try:
-        file = parse_cluster_file(text.encode(), "cluster.yaml", base, **stored)
+        options = {**stored, "is_stored": True} if stored else {}
+        file = parse_cluster_file(text.encode(), "cluster.yaml", base, **options)
         cluster = file.cluster
         hosts = [Host(cluster, node, ENV, ENV, cluster.nodes[node].nic or "eth0") for node in cluster.nodes]
         specs = {f"{spec.name} on {host.node}": spec for host in hosts for spec in build_specs(host)}

@@ -38,6 +38,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--dry-run", action="store_true", help="show the changes and their effects, but do not apply them"
     )
     parser.add_argument("--rollout", action="store_true", help="then run yrnode rollout")
+    # Delete in 0.8.0.
+    parser.add_argument(
+        "--add-relay",
+        action="store_true",
+        help="apply the current revision again, with the relay that yrnode 0.6.0 left out; only in 0.7.0",
+    )
     add_traffic_options(parser)
     parser.add_argument(
         "--local",
@@ -50,13 +56,13 @@ def run(args: argparse.Namespace) -> int:
     """Return 1 if a node rejects the revision, which is the current one nevertheless."""
     if args.revision and (args.file or args.local):
         raise UsageError("yrnode apply: --revision cannot be combined with FILE or --local")
+    if args.add_relay and (args.file or args.local or args.revision):
+        raise UsageError("yrnode apply: --add-relay cannot be combined with FILE, --revision or --local")
     if args.local and args.rollout:
         raise UsageError("yrnode apply: --rollout needs a running yrnode, and --local a stopped one")
     if read_traffic_options(args) != TrafficCheckOptions() and not args.rollout:
         raise UsageError("yrnode apply: --traffic-check and --traffic-timeout need --rollout")
-    body: dict[str, Any] = (
-        {"number": args.revision} if args.revision else _read_file(args.file or find_file(args.config))
-    )
+    body = _build_request(args)
     if args.local:
         # Imported here, because it loads most of the daemon.
         from yrnode.cli.apply_local import apply_locally
@@ -82,7 +88,12 @@ def run(args: argparse.Namespace) -> int:
     return 1 if rejected else 0
 
 
-def _read_file(file: str) -> dict[str, str]:
+def _build_request(args: argparse.Namespace) -> dict[str, Any]:
+    if args.add_relay:
+        return {"add_relay": True}
+    if args.revision:
+        return {"number": args.revision}
+    file = args.file or find_file(args.config)
     if lines := find_world_writable_files(Path(file)):
         raise UsageError(*lines)
     return {"file": file, "text": read_cluster_file(file).text}

@@ -119,7 +119,9 @@ def _search_relays(args: argparse.Namespace, query: RequestQuery) -> list[Reques
 def _list_relay_nodes(cluster: Cluster) -> Sequence[str]:
     router = cluster.router
     if router is None or router.relay is None:
-        raise UsageError("requests: only a relay records requests; set router.kind: relay, or router.relay: true")
+        raise UsageError(
+            "requests: only a relay records requests; add a router, or router.relay to one with kind: command"
+        )
     if not router.access_log_size:
         print_warnings(["new requests are not logged, because router.access_log_size is 0"])
     return router.all_nodes

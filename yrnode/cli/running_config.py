@@ -25,7 +25,6 @@ from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision, get_number, list_hashes, name_revision
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.startup import keep_reading
@@ -170,13 +169,14 @@ def _add_current_seeds(found: ClusterFile, node: str | None) -> ClusterFile:
 
 def _read_with_applied_reading(args: argparse.Namespace) -> ClusterFile:
     found = read_file_to_run(args.config)
-    if found.reading == FIRST_VERSION:
+    if found.is_read_alike:
         return found
     try:
         state_dir = locate_daemon(args, warn=False).state_dir
         return threads.call_with_timeout(lambda: keep_reading(found, state_dir), _TIMEOUT_S) or found
     except (OSError, UsageError):
         # This host is no node of the cluster, or the user cannot read its state.
+        found.reject_relay_errors()
         return found
 
 

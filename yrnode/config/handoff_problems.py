@@ -40,7 +40,7 @@ def _check_connectors(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
 def _describe_refusal(group: str, connector: Connector) -> str:
     problem = f"relay cannot connect {connector.name} of {group}"
     if connector.own_proxy == "ascend-proxy":
-        return f"{problem}, whose transfers it cannot observe; set kind: ascend-proxy, its script and relay: true"
+        return f"{problem}, whose transfers it cannot observe; set kind: ascend-proxy and its script"
     if connector.needs_layerwise_proxy:
         return f"{problem}, which pushes blocks layer by layer; set kind: layerwise-proxy and its script"
     return f"{problem}, which has a protocol of its own; set kind: command, with that connector's proxy as argv"

@@ -4,6 +4,7 @@ import os
 import stat
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from yrnode.compat.deprecated.cluster_file import translate_file_keys
-from yrnode.config import characters
+from yrnode.config import bare_router, characters
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently, decode_text
 from yrnode.config.documented_rules import find_broken_rules
@@ -29,10 +30,10 @@ from yrnode.config.redacted_values import find_redacted_values, reject_redacted_
 from yrnode.config.served_models import find_name_differences, find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.unquotable_names import find_unquotable_names
-from yrnode.config.validation import find_problems
+from yrnode.config.validation import choose_router_port, find_problems
 from yrnode.config.yaml import Document, KeyProblem, list_texts, parse_yaml, reject_large_file
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
+from yrnode.model.versions import FIRST_VERSION, READINGS, RELAY_READING, is_before
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,18 @@ class ClusterFile:
     text: str
     reading: str = FIRST_VERSION
     warnings: tuple[str, ...] = ()
+    # Delete in 0.8.0, when the parser can raise them.
+    relay_errors: tuple[str, ...] = ()
+    """Why the text is valid only if 0.6.0 has stored it. Most commands cannot know that, and only need its nodes."""
+
+    @property
+    def is_read_alike(self) -> bool:
+        """Whether it makes no difference if the text is that of a revision."""
+        return self.reading == FIRST_VERSION and not self.relay_errors
+
+    def reject_relay_errors(self) -> None:
+        if self.relay_errors:
+            raise UsageError(*self.relay_errors)
 
 
 def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFile:
@@ -75,7 +88,7 @@ def read_text(file: str) -> str:
 
 
 def parse_cluster_file(
-    content: bytes, file: str, base: Path, reading: str = READINGS[-1], *, is_stored: bool = False
+    content: bytes, file: str, base: Path, reading: str = RELAY_READING, *, is_stored: bool = False
 ) -> ClusterFile:
     """Parse and validate a cluster file.
 
@@ -96,7 +109,17 @@ def parse_cluster_file(
     readings = list_readings(written)
     documents = {FIRST_VERSION: written} | {v: step.document for v, step in readings.items() if step.differences}
     candidates = {version: document for version, document in documents.items() if not is_before(reading, version)}
-    used, cluster = _validate_latest(candidates, base, is_stored)
+    is_bare = bare_router.was_bare(written)
+    cluster = None
+    relay_errors: tuple[str, ...] = ()
+    # Delete in 0.8.0: all but the choice of `RELAY_READING`.
+    if is_bare and (reading == RELAY_READING or not is_stored):
+        used = RELAY_READING
+        latest = list(documents)[-1]
+        build = partial(_validate_values, base=base, reading=latest, is_stored=is_stored)
+        cluster, relay_errors = bare_router.add_relay(documents[latest], build, is_stored=is_stored)
+    if cluster is None:
+        used, cluster = _validate_latest(candidates, base, is_stored, is_bare)
     problems = [
         *find_redacted_values(written),
         *_describe_readings(readings, used),
@@ -111,15 +134,17 @@ def parse_cluster_file(
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
-    return ClusterFile(Path(file), cluster, text, used, warnings)
+    return ClusterFile(Path(file), cluster, text, used, warnings, relay_errors)
 
 
-def _validate_latest(documents: Mapping[str, Document], base: Path, is_stored: bool) -> tuple[str, Cluster]:
+def _validate_latest(
+    documents: Mapping[str, Document], base: Path, is_stored: bool, is_bare: bool
+) -> tuple[str, Cluster]:
     """Return the last reading in which the text is valid, because an earlier release may have run it so."""
     errors = []
     for reading, document in reversed(list(documents.items())):
         try:
-            return reading, _validate_values(document, base, reading, is_stored)
+            return reading, _validate_values(document, base, reading, is_stored, is_bare)
         except AboveLimit:
             raise
         except UsageError as error:
@@ -164,13 +189,13 @@ def parse_leniently(file: str) -> Any:
         return {}
 
 
-def _validate_values(document: Document, base: Path, reading: str, is_stored: bool = False) -> Cluster:
+def _validate_values(document: Document, base: Path, reading: str, is_stored: bool, is_bare: bool = False) -> Cluster:
     """Build the cluster, or raise UsageError.
 
     If a typing error is in the line of a problem or in the next one, the problems are probably its effects.
     """
     try:
-        return _build_cluster(document, base, reading, is_stored)
+        return _build_cluster(document, {"base": base, "reading": reading, "is_router_bare": is_bare}, is_stored)
     except UsageError as error:
         numbers = {int(line.removeprefix(f"{document.file}:").partition(":")[0]) for line in error.lines}
         slips = [slip for number, slip in document.slips.items() if numbers & {number, number - 1}]
@@ -179,16 +204,17 @@ def _validate_values(document: Document, base: Path, reading: str, is_stored: bo
         raise
 
 
-def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool) -> Cluster:
+def _build_cluster(document: Document, context: Mapping[str, object], is_stored: bool) -> Cluster:
     controls = islice(_find_control_characters(document), MAX_PROBLEMS)
     if lines := [document.format_problem(*problem) for problem in controls]:
         raise UsageError(*lines)
     try:
-        cluster = Cluster.model_validate(document.data, context={"base": base, "reading": reading})
+        cluster = Cluster.model_validate(document.data, context=context)
     except ValidationError as error:
         raise UsageError(*format_validation_errors(error, document)) from None
     if not is_stored and (exceeded := find_exceeded_limit(cluster)):
         raise AboveLimit(document.format_problem(*exceeded))
+    cluster = choose_router_port(cluster)
     # Earlier releases have accepted such names, so a revision may have them.
     unquotable = () if is_stored else find_unquotable_names(cluster)
     problems = sorted([*find_problems(cluster), *unquotable], key=lambda problem: document.line(problem[0]))

@@ -8,11 +8,13 @@ from yrnode.config import hccl, layout
 from yrnode.config.arguments import get_rank_settings
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import FIRST_MOONCAKE, Group, Mooncake
+from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath, KeyProblem, format_key_path
 
 LAST_PORT = 65535
 FIRST_MOONCAKE_PORT = 20000
 PEER_API = "yrnode's peer API"
+_INNER_ROUTER = "the router behind the relay"
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,7 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     if cluster.router and node in cluster.router.all_nodes:
         add(cluster.router.port, "the router", "router", "port")
         if cluster.router.own_port != cluster.router.port:
-            add(cluster.router.own_port, "the router behind the relay", "router", "relay", "router_port")
+            add(cluster.router.own_port, _INNER_ROUTER, "router", "relay", "router_port")
     api = layout.get_api_settings(cluster, node)
     api_path = ("nodes", node, "api") if cluster.nodes[node].api else ("api",)
     add(api.port, "yrnode's HTTP interface", *api_path, "listen")
@@ -66,6 +68,16 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     if cluster.etcd.tls and cluster.etcd.tls.cert and (is_free or "peer_port" in api.model_fields_set):
         add(api.peer_port, PEER_API, *api_path, "peer_port")
     return uses
+
+
+def find_free_router_port(cluster: Cluster, router: Router) -> int:
+    """Return the first port from the router's own one that no other program certainly uses on its nodes."""
+    port = router.own_port
+    uses = (use for node in router.all_nodes for use in list_node_ports(cluster, node))
+    for use in sorted(uses, key=lambda use: use.first):
+        if use.first <= port <= use.last and use.what != _INNER_ROUTER and not use.implied:
+            port = use.last + 1
+    return port
 
 
 def find_hccl_ports(cluster: Cluster, name: str, node: str) -> PortUsage | None:

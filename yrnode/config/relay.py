@@ -11,6 +11,8 @@ from yrnode.config.fields import FilePath, Model, Port, PositiveDuration, Size, 
 from yrnode.model.revision import Effect
 from yrnode.model.versions import FOURTH_VERSION, SIXTH_VERSION
 
+ADD_RELAY = "give the command a different port of 127.0.0.1, and set that as router.relay.router_port"
+"""How `kind: command` gets a relay."""
 _Count = Annotated[int, Field(ge=1, le=1_000_000)]
 _Bytes = Annotated[Size, require(bool, "it is 0; use a larger size")]
 
@@ -46,7 +48,7 @@ class Relay(Model):
     """They share the limits equally. When left out: one for every 16 cores, and at most 4."""
     router_port: Port | None = None
     """The port of the router behind it, which `kind: command` needs. When left out: `router.port` on loopback, or
-    the next port for layerwise-proxy and with `args.host`."""
+    the next port that the file does not use, for layerwise-proxy and with `args.host`."""
     fair_queue: Annotated[bool, AddedIn(SIXTH_VERSION), Effect.NOW] = True
     """While all ranks are full, keep further requests, and begin with the client that has the fewest running."""
     tls: Annotated[RelayTls | None, AddedIn(FOURTH_VERSION)] = None

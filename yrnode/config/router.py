@@ -2,9 +2,19 @@
 
 import ipaddress
 import re
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema, model_validator
+from pydantic import (
+    BeforeValidator,
+    Field,
+    PlainSerializer,
+    PlainValidator,
+    ValidationInfo,
+    WithJsonSchema,
+    field_validator,
+    model_validator,
+)
 
 from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, Size, User, require
@@ -15,6 +25,22 @@ from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, SIXTH_VERSION,
 from yrnode.relay.protocol.paths import PathKind, classify_path
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
+RELAY_IS_REQUIRED = (
+    "the relay cannot be off, because a router alone can give wrong responses with status 200, "
+    "and lets any client add a backend; remove it"
+)
+_PROXY_KEYS = ("script", "args", "env", "health")
+"""The keys that the sample proxy has, and the relay lacks."""
+
+
+def choose_kind(written: Mapping[str, object]) -> object:
+    """Return the kind of a `router` as the file has it, or else its default."""
+    return written.get("kind", "ascend-proxy" if any(key in written for key in _PROXY_KEYS) else "relay")
+
+
+def _may_lack_relay(kind: object, info: ValidationInfo) -> bool:
+    # Delete in 0.8.0: the context of `bare_router.py`.
+    return kind == "command" or bool(info.context and info.context.get("is_router_bare"))
 
 
 def _parse_group_names(value: object) -> str | tuple[str, ...]:
@@ -86,10 +112,10 @@ class Router(Model):
         Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command", "relay"],
         AddedIn(SECOND_VERSION, "layerwise-proxy"),
         AddedIn(FOURTH_VERSION, "relay"),
-    ] = "ascend-proxy"
-    """ascend-proxy: the sample proxy of vllm-ascend. layerwise-proxy: its proxy for MooncakeLayerwiseConnector.
-    vllm-router: the router of vLLM. command: the program in `argv`. relay: the relay of yrnode chooses the ranks
-    itself, for replicas and for prefill and decode."""
+    ] = "relay"
+    """relay: the relay of yrnode chooses the ranks itself, for replicas and for prefill and decode. ascend-proxy:
+    the sample proxy of vllm-ascend, and the default with `script`, `args`, `env` or `health`. layerwise-proxy: its
+    proxy for MooncakeLayerwiseConnector. vllm-router: the router of vLLM. command: the program in `argv`."""
     script: FilePath | None = None
     """For ascend-proxy: load_balance_proxy_server_example.py. For layerwise-proxy:
     load_balance_proxy_layerwise_server_example.py."""
@@ -110,11 +136,11 @@ class Router(Model):
         BeforeValidator(parse_switch, json_schema_input_type=Relay | bool | None),
         AddedIn(THIRD_VERSION),
     ] = None
-    """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank.
-    Always on with `kind: relay`."""
+    """The settings of the relay, with which requests wait through faults, and streams continue on another rank.
+    Every kind but command has a relay, even without this key."""
     guard: Annotated[bool | None, AddedIn(FOURTH_VERSION)] = None
     """Whether the relay requires the ranks' API key, and passes only the paths for clients. When left out: true,
-    unless the cluster has had a router without a relay, or before yrnode 0.4.0."""
+    unless that [could lock out clients](../explanation/security.md#enable-authentication-in-an-existing-cluster)."""
     paths: Annotated[Seq[_FurtherPath], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
     """Additional paths that are allowed with the API key, such as `/metrics`. `*` stands for any text."""
     gateways: Annotated[Seq[_Network], AddedIn(SIXTH_VERSION), Effect.NOW] = ()
@@ -134,10 +160,36 @@ class Router(Model):
 
     @model_validator(mode="before")
     @classmethod
-    def _add_default_relay(cls, data: object) -> object:
-        if isinstance(data, dict) and data.get("kind") == "relay" and data.get("relay") is None:
-            return {**data, "relay": True}
-        return data
+    def _add_kind(cls, data: object) -> object:
+        return {**data, "kind": choose_kind(data)} if isinstance(data, dict) else data
+
+    @model_validator(mode="after")
+    def _add_relay(self, info: ValidationInfo) -> "Router":
+        if self.relay is None and not _may_lack_relay(self.kind, info):
+            return self.with_relay(Relay())
+        return self
+
+    @field_validator("relay")
+    @classmethod
+    def _require_relay(cls, relay: Relay | None, info: ValidationInfo) -> Relay | None:
+        if relay is None and "kind" in info.data and not _may_lack_relay(info.data["kind"], info):
+            raise ValueError(RELAY_IS_REQUIRED)
+        return relay
+
+    def with_relay(self, relay: Relay) -> "Router":
+        """Return it with settings of the relay that yrnode has chosen, so `relay` does not count as written."""
+        return self.model_construct(self.model_fields_set, **{**dict(self), "relay": relay})
+
+    @property
+    def has_added_relay(self) -> bool:
+        """Whether a relay is in front of another program, although the file does not name one."""
+        return self.relay is not None and not self.is_relay and "relay" not in self.model_fields_set
+
+    @property
+    def is_bare(self) -> bool:
+        """Whether it lacks the relay that its kind needs (`bare_router.py`)."""
+        # Delete in 0.8.0.
+        return self.relay is None and self.kind != "command"
 
     @property
     def is_relay(self) -> bool:
@@ -172,6 +224,12 @@ class Router(Model):
     def validates_keys(self) -> bool:
         """Whether vllm-router checks the clients' API keys with a service of the operator."""
         return bool(self.args.get("api-key-validation-urls") or self.env.get("API_KEY_VALIDATION_URLS"))
+
+    @property
+    def has_own_keys(self) -> bool:
+        """Whether the program may serve clients that lack the ranks' API key, because it sends one by itself."""
+        has_key = "api-key" in self.args or "OPENAI_API_KEY" in self.env
+        return self.is_sample_proxy or bool(self.prefill) or has_key or self.validates_keys
 
     @property
     def all_nodes(self) -> tuple[str, ...]:

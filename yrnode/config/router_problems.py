@@ -6,7 +6,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.handoff_problems import find_handoff_problem
 from yrnode.config.layout import is_encoder_group
-from yrnode.config.relay import Relay
+from yrnode.config.relay import ADD_RELAY, Relay
 from yrnode.config.routed_groups import list_ordinary_groups, list_pipelines, list_pools
 from yrnode.config.router import Router
 from yrnode.config.served_models import (
@@ -34,10 +34,10 @@ def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProble
     elif router.guard or router.paths:
         yield (
             ("router", "guard" if router.guard else "paths"),
-            "only a relay can authenticate requests; add relay: true",
+            f"only a relay can authenticate requests; {ADD_RELAY}",
         )
     elif router.gateways:
-        yield ("router", "gateways"), "only a relay identifies clients; add relay: true"
+        yield ("router", "gateways"), f"only a relay identifies clients; {ADD_RELAY}"
     places = _locate_groups(router)
     problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
     if not problems and len(places) > 1:
@@ -66,9 +66,7 @@ def _check_relay_kind(router: Router) -> Iterator[KeyProblem]:
     for key, value in (("args", router.args), ("env", router.env), ("health", router.health)):
         if value:
             yield ("router", key), no_program
-    if router.relay is None:
-        yield ("router", "relay"), "with kind: relay it cannot be off; remove it, or use a different kind"
-    elif router.relay.router_port is not None:
+    if router.relay is not None and router.relay.router_port is not None:
         yield ("router", "relay", "router_port"), no_program
 
 
@@ -78,7 +76,7 @@ def _check_relay(cluster: Cluster, router: Router, relay: Relay) -> Iterator[Key
         yield path, "it uses router.port; give the command a different port, and set that in relay: {router_port: N}"
     elif router.may_share_address and router.own_port == router.port:
         yield (*path, "router_port"), "the relay uses this port; use a different one"
-    if "port" in router.args and router.kind != "command":
+    if str(router.args.get("port", router.port)) != str(router.port) and router.kind != "command":
         yield ("router", "args", "port"), "the relay would not find the router; set router.relay.router_port"
     if relay.max_body > relay.max_bytes:
         yield path, "max_body is larger than max_bytes; use a smaller max_body"

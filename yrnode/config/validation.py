@@ -74,6 +74,21 @@ def find_problems(cluster: Cluster) -> list[KeyProblem]:
     return problems or list(islice(overlaps, MAX_PROBLEMS))
 
 
+def choose_router_port(cluster: Cluster) -> Cluster:
+    """Return the cluster with a `router_port` for the program behind the relay, if its default one is taken."""
+    router = cluster.router
+    if router is None or router.relay is None or router.relay.router_port or router.own_port == router.port:
+        return cluster
+    # The ports of a contradictory file cannot be listed.
+    if (
+        any(_find_contradictions(cluster))
+        or (port := ports.find_free_router_port(cluster, router)) == router.own_port
+    ):
+        return cluster
+    relay = router.relay.model_copy(update={"router_port": port})
+    return cluster.model_copy(update={"router": router.with_relay(relay)})
+
+
 def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
     for check in (_check_names, _check_nodes, _check_etcd, _check_datasystem, _check_worker_login):
         yield from check(cluster)

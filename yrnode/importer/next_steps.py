@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.etcd_access import DANGER
+from yrnode.config.relay import ADD_RELAY
 from yrnode.importer.groups import YamlTable
 
 CLUSTER_FILE = CERTS_DIR.with_name("cluster.yaml")
@@ -18,13 +19,9 @@ def list_router_steps(router: YamlTable) -> list[str]:
     """List the remaining steps for a proxy between prefill and decode. `router`: that section of the file."""
     if "decode" not in router:
         return []
-    if "relay" in router:
-        steps = ["a relay is now in front of the proxy; if the ranks have an API key, all clients must send it"]
-    else:
-        advice = "make it listen on a different port of 127.0.0.1, and set router.relay: {router_port: N}"
-        steps = [f"the proxy alone can give wrong responses; {advice}"]
-    if router.get("kind") != "layerwise-proxy":
-        unused = [key for key in ("script", "argv", "health", "relay", "args", "env") if key in router]
+    steps = [f"the proxy alone can give wrong responses; {ADD_RELAY}"] if router["kind"] == "command" else []
+    if router["kind"] != "layerwise-proxy":
+        unused = [key for key in ("script", "argv", "health", "args", "env") if key in router]
         steps.append(
             "later, if decode pulls its KV blocks from prefill, let the relay replace the proxy: in router, "
             f"set kind: relay, and remove {', '.join(unused)}"

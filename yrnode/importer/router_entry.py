@@ -3,7 +3,6 @@
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import count
 
 from yrnode.config.yaml import KeyPath
 from yrnode.importer.addresses import is_loopback
@@ -73,10 +72,9 @@ class RouterEntry:
         section = {
             **({"node": names[0]} if len(names) == 1 else {"nodes": names}),
             "port": proxy.port if proxy.port != PROXY_PORT else None,
-            "kind": proxy.kind if proxy.kind != "ascend-proxy" else None,
+            "kind": proxy.kind,
             **(self._build_command(proxy) if proxy.kind == "command" else self._build_script(proxy)),
             **{key: found[0] if len(found) == 1 and key != GROUPS else found for key, found in groups.items()},
-            "relay": self._build_relay(proxy) if groups.get(DECODE) and proxy.kind != "command" else None,
             "args": self._build_args(proxy) if proxy.kind != "command" else None,
             "env": format_env(proxy.process, proxy.process.env, self.notes),
         }
@@ -85,15 +83,6 @@ class RouterEntry:
             reason = "yrnode checks the router at its node's address, so it has to listen there; check that it may"
             self.notes.unresolved.add(proxy.source, f"--host {proxy.host}", reason)
         return {key: value for key, value in section.items() if value}
-
-    def _build_relay(self, proxy: ProxyCommand) -> YamlTable | bool:
-        self.comments["router", "relay"] = "added, because the proxy alone can give wrong responses"
-        # Such a proxy moves to the next port, which a rank may have.
-        needs_port = proxy.kind == "layerwise-proxy" or "host" in self._build_args(proxy)
-        used = {port for backends in proxy.backends.values() for _, port in backends}
-        if needs_port and proxy.port + 1 in used:
-            return {"router_port": next(port for port in count(proxy.port + 1) if port not in used)}
-        return True
 
     def _build_command(self, proxy: ProxyCommand) -> YamlTable:
         argv = format_command(proxy.process, self.notes)

@@ -103,6 +103,7 @@ class Reason(OpenEnum):
     KEY_COLLISION = "key-collision"  # a rank may load the cached blocks of a group with another model or settings
     POOR_RESPONSES = "poor-responses"  # far more responses of a replica are empty, short or broken than of its equals
     REJECTING_REPLICA = "rejecting-replica"  # it rejects requests that a replica with equal settings accepts
+    NO_RELAY = "no-relay"  # a router still runs without the relay, as yrnode 0.6.0 has stored it
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

@@ -41,6 +41,7 @@ class ProxyHazards:
     """The settings with which a router can give wrong responses with prefill and decode."""
 
     lacks_relay: bool = False
+    """It is a custom command, and the file gives it no relay."""
     is_layerwise: bool = False
     """The ranks have no middleware, even behind a relay."""
     recomputing_groups: tuple[str, ...] = ()
@@ -68,7 +69,10 @@ class RenderedRevision:
     is_etcd_open: bool = False
     """Every host in the network can write to etcd, and the file does not state that this is intended."""
     is_entry_open: bool = False
-    """The router's entry is open because it has been so before, and the file does not state that this is intended."""
+    """The router's entry is open to lock out no client, and the file does not state that this is intended."""
+    # Delete in 0.8.0.
+    has_bare_router: bool = False
+    """The router lacks the relay, because yrnode 0.6.0 has stored the revision (`config/bare_router.py`)."""
     proxy_hazards: ProxyHazards = field(default_factory=ProxyHazards)
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""

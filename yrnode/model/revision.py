@@ -17,7 +17,7 @@ from yrnode.model.flag_check import FlagCheck
 from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
-from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
+from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, STORED_READINGS
 
 _ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")
 
@@ -64,12 +64,12 @@ def hash_text(text: str, reading: str = FIRST_VERSION) -> str:
 
 def list_hashes(text: str) -> tuple[str, ...]:
     """Return the ends that the ID of a revision with this text can have."""
-    return tuple(hash_text(text, reading) for reading in READINGS)
+    return tuple(hash_text(text, reading) for reading in STORED_READINGS)
 
 
 def find_reading(text: str, revisions: Iterable[str]) -> str | None:
     """Return the reading of the newest of these revisions that has the text."""
-    readings = dict(zip(list_hashes(text), READINGS, strict=True))
+    readings = dict(zip(list_hashes(text), STORED_READINGS, strict=True))
     found = (readings.get(each.rpartition("-")[2]) for each in sorted(revisions, key=get_number, reverse=True))
     return next(filter(None, found), None)
 

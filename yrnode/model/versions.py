@@ -20,6 +20,10 @@ COMMAND_CHANGES = (SECOND_VERSION,)
 """The versions that changed the command line or environment of a rank for the same cluster file, oldest first."""
 READINGS = (FIRST_VERSION, SECOND_VERSION, THIRD_VERSION)
 """The versions that read the same text of a cluster file otherwise than the one before, oldest first."""
+RELAY_READING = "0.7.0"
+"""The reading of a text whose router gets a relay that the text does not name. It includes the last of `READINGS`."""
+STORED_READINGS = (*READINGS, RELAY_READING)
+"""The readings that a revision can have."""
 _NUMBERS = re.compile(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", re.ASCII)
 
 

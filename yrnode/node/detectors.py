@@ -62,6 +62,15 @@ def detect_foreign_backends(snapshot: Snapshot) -> FoundProblems:
     return {ROUTER: Cause(Reason.FOREIGN_BACKEND, message, "it gets the prompts and keys of clients", ROUTER)}
 
 
+def detect_bare_router(snapshot: Snapshot) -> FoundProblems:
+    # Delete in 0.8.0.
+    running = snapshot.revisions.of_router
+    if ROUTER not in snapshot.components or running is None or not running.has_bare_router:
+        return {}
+    detail = "alone, it can give wrong responses with status 200, and lets any client add a backend"
+    return {ROUTER: Cause(Reason.NO_RELAY, "the router runs without the relay, as in yrnode 0.6.0", detail)}
+
+
 def detect_low_resources(snapshot: Snapshot) -> FoundProblems:
     low = (use for use in list_present_uses(snapshot) if use.low_since is not None)
     return {str(use.key): explain_low_resource(use) for use in low}
@@ -89,6 +98,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "setbacks": detect_drops_and_failures,
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,
+    "bare router": detect_bare_router,
     "busy router": detect_busy_router,
     "unreachable ranks": detect_unreachable_ranks,
     "stages": detect_unpaired_stages,

@@ -29,6 +29,10 @@ class Access:
     def may_use(self, group: str) -> bool:
         return not self.is_restricted or self._opens(group)
 
+    def lacks_key(self, groups: Collection[str]) -> bool:
+        """Return whether these groups need a key that the request lacks. Only an open endpoint admits it."""
+        return bool(self.ring.list_keys(groups)) and not any(map(self._opens, groups))
+
     def suits_router(self, model: str) -> bool:
         """Return whether the router may get the request: one key must be valid at every rank that it may choose."""
         accepted = self.ring.list_keys(self._select_groups("", model))

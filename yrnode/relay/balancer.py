@@ -111,7 +111,9 @@ class Balancer:
             _require_own_model(table, demand, access)
             require_both_stages(table, demand, groups)
             return self.router
-        if self.router and can_router_deliver(table, demand, groups) and self._suits_router(demand, access):
+        # A rank would reject a request without its key, but the router may add one.
+        prefers_router = self.router and (access.lacks_key(groups) or self._suits_router(demand, access))
+        if prefers_router and can_router_deliver(table, demand, groups):
             return self.router
         ranks = self._list_usable_ranks(demand, access, failed)
         return self._choose_ranks(demand, ranks, failed, kept) if ranks else None

@@ -168,6 +168,8 @@ def test_a_group_rolls_out_alone_unless_its_blocks_change_with_those_of_its_peer
 def test_the_router_restarts_only_for_what_its_api_cannot_change(
     both: Edits, edits: Edits, pending: list[str], router_restarts: bool
 ) -> None:
-    s = create_node(both, edits).create_snapshot()
+    node = create_node(both, edits)
+    s = node.create_snapshot()
     assert [status.name for status in list_target_statuses(s) if status.is_pending] == pending
-    assert plan_rollout("router", s).has_outage is router_restarts
+    assert s.revisions.needs_restart("router", node.old, node.new) is router_restarts
+    assert not plan_rollout("router", s).has_outage

@@ -130,7 +130,9 @@ def create_node(edits: Edits, both: Edits = SEVERAL, routed: tuple[str, ...] = B
     ("edits", "other_routes", "pending", "has_outage"),
     [
         (FLAG, BOTH, ["a", "b"], False),
-        (FLAG, (), ["a", "b"], True),
+        (FLAG, (), ["a", "b"], False),
+        ({"router.relay.max_wait": "5m"}, BOTH, ["a", "b"], False),
+        ({"router.relay.max_wait": "5m"}, (), ["a", "b"], True),
         ({"router.groups": ["green"]}, (), ["a", "b"], False),
         ({"router.port": 8001}, BOTH, ["a", "b"], True),
         ({"router.nodes": ["b"]}, BOTH, ["a"], False),
@@ -144,7 +146,8 @@ def test_a_router_stops_without_an_outage_while_another_serves(
     node = create_node(edits)
     report_router(node, "b", node.old, other_routes)
     snapshot = node.create_snapshot()
-    assert [status.node for status in list_target_statuses(snapshot) if status.is_pending] == pending
+    routers = [status for status in list_target_statuses(snapshot) if status.name == ROUTER]
+    assert [status.node for status in routers if status.is_pending] == pending
     assert plan_rollout(ROUTER, snapshot, "a").has_outage is has_outage
 
 

@@ -18,6 +18,7 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import CurrentRevision, Revision, RevisionCheck, RevisionReport, RolloutState, get_number
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.versions import RELAY_READING
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
@@ -58,7 +59,7 @@ def load(number: int, *all_edits: Edits) -> LoadedRevision:
         table[last] = value
         if value is None:
             del table[last]
-    revision = Revision(number, json.dumps(data), guards_entry=True)
+    revision = Revision(number, json.dumps(data), reading=RELAY_READING, guards_entry=True)
     return LoadedRevision(revision, RENDERER.parse_text(revision, "file"))
 
 

@@ -13,8 +13,8 @@ from yrnode.programs.vllm.spec.rust_frontend import VARIABLE
 
 REPLICAS = {"kind": "relay", "groups": ["a", "b"]}
 STAGES = {"kind": "relay", "prefill": "a", "decode": "b"}
-PROXY = {"script": "/proxy.py", "prefill": "a", "decode": "b", "relay": True}
-NO_RELAY = {"kind": "vllm-router", "groups": ["a", "b"]}
+PROXY = {"script": "/proxy.py", "prefill": "a", "decode": "b"}
+NO_RELAY = {"kind": "command", "argv": ["route"], "groups": ["a", "b"]}
 LOSES = "^WARNING .*group b runs without it: its interrupted streams end with an error"
 CHANGED = "^WARNING .*is changed to 0 for group b.*, or to 1 "
 NEEDED = "^BLOCKER .*which group b needs as prefill or decode"

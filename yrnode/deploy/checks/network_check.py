@@ -15,7 +15,6 @@ from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes
 from yrnode.deploy.hosts.machine import StagedMachine
-from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.grouping import group_pairs
@@ -44,7 +43,7 @@ def _find_serving_revision(hosts: ConnectedHosts) -> Cluster | None:
     for node in hosts.nodes:
         if node.status and node.status["service"]["state"] in ("serving", "reduced") and node.inspection.revision:
             with contextlib.suppress(UsageError):
-                return parse_for_host(node.inspection.revision.text, is_stored=True)
+                return node.inspection.revision.parse()
     return None
 
 

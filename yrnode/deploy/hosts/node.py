@@ -204,7 +204,7 @@ class DeployedNode:
         The container starts with that revision, because the file is applied only after the last replacement.
         """
         revision = self.inspection.revision
-        if revision is None or not differ_beyond_deploy(revision.text, request.text):
+        if revision is None or not differ_beyond_deploy(revision, request.text):
             return []
         try:
             found = successor.call(inspect_node, replace(request, text=revision.text)).findings

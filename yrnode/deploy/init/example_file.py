@@ -28,7 +28,7 @@ def reject_misfits(example: Cluster, choices: Choices) -> None:
         raise UsageError("the example has no KV pool of Mooncake or memcache; remove the pool's block")
     if choices.address and not (router and router.address):
         raise UsageError("the example has no virtual IP; remove --address")
-    if line.tls and not (router and router.relay):
+    if line.tls and not router:
         raise UsageError("the example has no relay to use the certificate; remove --ssl-certfile")
     sizes = (line.tensor_parallel, line.data_parallel, line.ranks_per_host, line.hosts_per_replica)
     if any(sizes) or line.devices or line.args.keys() & PARALLEL_FLAGS:

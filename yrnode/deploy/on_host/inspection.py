@@ -26,9 +26,10 @@ from yrnode.deploy.on_host.reversals import Reversal, find_reversal
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.model.spec import ComponentSpec, RequiredPort
+from yrnode.model.versions import RELAY_READING
 from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.node.revisions.files import RevisionFiles
-from yrnode.node.revisions.startup import find_local_config
+from yrnode.node.revisions.startup import find_local_config, keep_reading
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import DriverReadings, Finding, Severity, apply_warn_only
@@ -38,6 +39,8 @@ from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.facts import MODEL_FACT
 from yrnode.programs.vllm.preflight.fast_recovery import COMPILED_FILES
+
+_BASE = Path(DEFAULT_FILE).parent
 
 
 @dataclass(frozen=True)
@@ -68,6 +71,12 @@ class UsedRevision:
     number: int
     text: str
     reversal: Reversal = field(default_factory=Reversal)
+    reading: str = RELAY_READING
+
+    def parse(self) -> Cluster:
+        """Return the cluster as the nodes run it. Raises UsageError."""
+        name = f"revision {self.number}"
+        return parse_cluster_file(self.text.encode(), name, _BASE, self.reading, is_stored=True).cluster
 
 
 @dataclass(frozen=True)
@@ -104,13 +113,14 @@ class Inspection:
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
-    return parse_cluster_file(text.encode(), name, Path(DEFAULT_FILE).parent, is_stored=is_stored).cluster
+    return parse_cluster_file(text.encode(), name, _BASE, is_stored=is_stored).cluster
 
 
-def differ_beyond_deploy(stored_text: str, text: str) -> bool:
-    """Return whether two cluster files differ outside their `deploy` section, which the daemons do not use."""
-    stored = parse_for_host(stored_text, is_stored=True)
-    return stored.model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
+def differ_beyond_deploy(revision: UsedRevision, text: str) -> bool:
+    """Return whether the file changes the revision outside its `deploy` section, which the daemons do not use."""
+    if text == revision.text:
+        return False
+    return revision.parse().model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
 
 
 def read_daemon_command(request: Path) -> list[str]:
@@ -126,10 +136,11 @@ def reject_other_host(cluster: Cluster, node: str) -> None:
 
 
 def inspect_node(request: InspectionRequest) -> Inspection:
-    cluster = parse_for_host(request.text)
+    file = parse_cluster_file(request.text.encode(), DEFAULT_FILE, _BASE)
     node = request.node
-    reject_other_host(cluster, node)
-    state_dir = get_node_directories(cluster, node).state_dir
+    reject_other_host(file.cluster, node)
+    state_dir = get_node_directories(file.cluster, node).state_dir
+    cluster = file.cluster if request.is_draft else keep_reading(file, state_dir).cluster
     is_unmounted = request.is_in_image and not (cluster.restarts.compile_dir or state_dir).exists()
     daemon = find_daemon_process(state_dir, may_be_hidden=request.is_draft or request.is_beside_daemon)
     env = read_environment(daemon, request.is_in_image)
@@ -218,7 +229,7 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
         with contextlib.suppress(UsageError):
             local = find_local_config(file, None)
             if is_node_locked(local.renderer.state_dir):
-                return UsedRevision(0, local.current.text)
+                return UsedRevision(0, local.current.text, reading=local.current.reading)
     return None
 
 
@@ -228,7 +239,7 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     `revisions` are all that the node has saved.
     """
     if text == current.text:
-        return UsedRevision(current.number, current.text)
+        return UsedRevision(current.number, current.text, reading=current.reading)
     earlier = [revision for revision in revisions if revision.number < current.number]
     history = {current.number: parse_for_host(current.text, is_stored=True)}
     for revision in earlier:
@@ -238,7 +249,7 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     if copied := [revision.number for revision in earlier if revision.text == text]:
         # An exact copy is also stale if the later revisions have changed only comments.
         reversal = replace(reversal, equal_revision=max(copied))
-    return UsedRevision(current.number, current.text, reversal)
+    return UsedRevision(current.number, current.text, reversal, current.reading)
 
 
 def check_listen_address(cluster: Cluster, node: str) -> list[Finding]:

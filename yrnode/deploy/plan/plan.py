@@ -13,7 +13,7 @@ from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_startup_settings
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
-from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
+from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy
 from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.deploy.plan.replacement_scope import ReplacementScope, plan_replacement
 from yrnode.model.errors import CommandFailed
@@ -61,11 +61,11 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
     reversals = []
     if replaced := _find_replaced_revision(hosts):
         reversals = _describe_reversal(hosts, replaced, is_unattended=is_unattended)
-        running = parse_for_host(replaced.text, f"revision {replaced.number}", is_stored=True)
+        running = replaced.parse()
         reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped)
         if hosts.left_out:
             _reject_newer_settings(hosts, running, replaced.text)
-        has_other_changes |= differ_beyond_deploy(replaced.text, hosts.text)
+        has_other_changes |= differ_beyond_deploy(replaced, hosts.text)
     replacement = plan_replacement(hosts, running, has_other_changes=has_other_changes)
     warnings = list(_list_warnings(hosts))
     if replacement.rounds and has_other_changes:

@@ -467,7 +467,7 @@ ADVICE = {
     ),
     Reason.HANDOFF_FAILED: _act(
         "prefill 到 decode 的交接失败",
-        "set router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
+        "set router.kind: ascend-proxy with its script, or use the previous vLLM; nothing restarts",
         "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script 和 relay），或回退 vLLM；不会因此重启。",
         RunbookSection("The handoff fails", "交接失败"),
         condition="the relay [cannot hand a prompt from prefill to decode](../runbook.md#the-handoff-fails)",
@@ -545,8 +545,8 @@ ADVICE = {
     ),
     Reason.ROUTER_BUSY: _act(
         "路由无法重新加入 rank",
-        "restart the router on {node}, which aborts its requests; with router.relay, yrnode does that and holds them",
-        "需要处理：请重启 {node} 上的路由（会中断其请求）；配置 router.relay 后，yrnode 会自动重启并暂存请求。",
+        "restart the router on {node}, unless yrnode does; it does not while the router is paused",
+        "需要处理：如果 yrnode 没有自动重启 {node} 上的路由（例如已暂停自愈），请手动重启。",
         _REDUCED,
         "yrnode restart router",
         condition="the sample proxy "
@@ -561,6 +561,16 @@ ADVICE = {
         "yrnode restart router",
         condition="the router has "
         "[a backend that yrnode did not add](../runbook.md#the-router-has-a-foreign-backend)",
+    ),
+    # Delete in 0.8.0.
+    Reason.NO_RELAY: _act(
+        "路由前没有中继",
+        "add the relay, which restarts the groups one after another, and then the router; the file needs no edit",
+        "需要处理：请添加中继，这会依次重启各组，然后重启路由；无需修改集群文件。",
+        RunbookSection("The router has no relay", "路由前没有中继"),
+        "yrnode apply --add-relay --rollout",
+        condition="a cluster from yrnode 0.6.0 still runs "
+        "[a router without the relay](../runbook.md#the-router-has-no-relay)",
     ),
     Reason.RESTART_WITHHELD: _act(
         "等待手动重启",

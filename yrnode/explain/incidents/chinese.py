@@ -122,10 +122,10 @@ NOTICES_ZH = {
     "unapplied": "{nodes} 上的集群文件已修改，但尚未应用；请在相应节点上查看差异。",
     "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
     "router-breaker": "{nodes} 上的路由仍启用熔断器，少量异常请求即可阻塞所有客户端；请在相应节点上重启路由。",
-    "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.relay 和 router.guard 并上线。",
+    "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.guard 并上线。",
     "bare-proxy": (
         "未启用中继：请求包含多个提示词或被重计算调度器抢占时，路由可能以状态码 200 返回错误内容；"
-        "请添加 router.relay 并上线。"
+        "请让该命令改用 127.0.0.1 的其他端口，并将其设为 router.relay.router_port。"
     ),
     "layerwise-preemption": (
         "{groups} 发生抢占后，layerwise 代理会以状态码 200 返回错误内容；"

@@ -30,7 +30,7 @@ from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK
-from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
+from yrnode.model.versions import FIRST_VERSION, READINGS, RELAY_READING, is_before
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
@@ -72,6 +72,8 @@ class ApplyRequest:
     number: Annotated[Count, Doc("the previous revision to apply again")] = 0
     compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
     dry_run: Annotated[bool, Doc("only compare the file with the current revision")] = False
+    # Delete in 0.8.0.
+    add_relay: Annotated[bool, Doc("apply the current text again, with the relay that yrnode 0.6.0 left out")] = False
 
 
 async def apply_revision(
@@ -87,12 +89,16 @@ async def apply_revision(
         snapshot = await _read_current(sync, request)
         stored = snapshot.cluster.current_revision
         current = sync.library.current
+        if request.add_relay:
+            request = replace(request, text=current.revision.text, file=name_revision(current.revision.id))
         applied_by = f"{requester.user} on {state.node_name}"
         number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
         known = await list_revisions(sync)
         latest = _choose_latest_reading(known, snapshot)
         sources = [each.id for each in ([earlier] if earlier else known)]
+        if request.add_relay and current.cluster.router and current.cluster.router.is_bare:
+            sources = [replace(revision, reading=RELAY_READING).id]
         renderer = sync.library.renderer
         revision = await asyncio.to_thread(renderer.mark_reading, revision, sources, request.file, latest)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)

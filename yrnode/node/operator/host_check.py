@@ -46,7 +46,7 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     findings = run_all_checks(context, compare_nodes if _is_daemon_running(context.host) else None)
     if problem := describe_old_processes(context.host.owner):
         findings.append(Finding.blocker("earlier yrnode", problem))
-    findings += check_entry(context, guards_by_default=not _has_run_open(context.host))
+    findings += check_entry(context, guards_by_default=not _is_open_by_default(context.host))
     findings += check_proxy(context.host.cluster)
     if not is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
@@ -56,12 +56,12 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     return apply_warn_only(findings, context.host.cluster)
 
 
-def _has_run_open(host: Host) -> bool:
-    """Whether the cluster has run here with `router.guard` off by default.
+def _is_open_by_default(host: Host) -> bool:
+    """Whether `router.guard` is off by default in the cluster that has run here, or else in a new one.
 
     False if this user cannot read the node's state.
     """
-    read = partial(guards_by_default, host.directories.state_dir)
+    read = partial(guards_by_default, host.directories.state_dir, host.cluster)
     try:
         return threads.call_with_timeout(read, STATE_TIMEOUT_S) is False
     except OSError:

@@ -23,7 +23,7 @@ from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.replacement import Replacement, Replacements
 from yrnode.model.revision import Revision, find_reading, name_revision
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
+from yrnode.model.versions import READINGS, RELAY_READING, SECOND_VERSION, STORED_READINGS, is_before, parse_version
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
@@ -72,7 +72,7 @@ class Renderer:
 
     def parse_file(self, revision: Revision, name: str, *, is_stored: bool = True) -> ClusterFile:
         """Parse the text of a revision, which messages call `name`. Raises UsageError."""
-        if revision.reading not in READINGS:
+        if revision.reading not in STORED_READINGS:
             raise UsageError(f"{name}: it needs the parsing rules of yrnode {revision.reading}")
         base = Path(self.file).absolute().parent
         return parse_cluster_file(revision.text.encode(), name, base, revision.reading, is_stored=is_stored)
@@ -84,8 +84,10 @@ class Renderer:
         `name`: for messages. Raises UsageError.
         """
         stored = find_reading(new.text, known)
-        new = replace(new, reading=min(stored or latest, latest, key=parse_version))
-        return replace(new, reading=self.parse_file(new, name, is_stored=stored is not None).reading)
+        reading = stored if stored == RELAY_READING else min(stored or latest, latest, key=parse_version)
+        found = self.parse_file(replace(new, reading=reading), name, is_stored=stored is not None)
+        found.reject_relay_errors()
+        return replace(new, reading=found.reading)
 
     def parse_text(self, revision: Revision, name: str) -> Cluster:
         """Return its values as they are written. `name`: for messages. Raises UsageError."""
@@ -206,6 +208,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),
         is_entry_open=bool(cluster.router and cluster.router.guard is None and not current.revision.guards_entry),
+        has_bare_router=bool(cluster.router and cluster.router.is_bare),
         proxy_hazards=find_proxy_hazards(cluster),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         error=loaded.error,

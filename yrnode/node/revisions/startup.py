@@ -16,6 +16,7 @@ from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.compat.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
+from yrnode.config.entry_access import guards_first_router
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_file, read_text
@@ -81,7 +82,7 @@ def find_local_config(
         found = keep_reading(found, renderer.state_dir)
         origin = f"the first start on {name}"
         first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
-        first = replace(first, guards_entry=guards_by_default(renderer.state_dir))
+        first = replace(first, guards_entry=guards_by_default(renderer.state_dir, found.cluster))
         return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
@@ -91,23 +92,32 @@ def find_local_config(
 
 def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
     """Return the file as the node reads it: a text that it has run keeps its reading. Raises UsageError."""
-    if found.reading == FIRST_VERSION:
+    if found.is_read_alike:
         return found
-    known = RevisionFiles(state_dir).list_ids()
-    # Format 1 has no revisions, so the file stands for what has run.
-    is_first = not known and _had_first_format(state_dir)
-    reading = FIRST_VERSION if is_first else find_reading(found.text, known)
-    if reading is None or reading == found.reading:
+    reading = _find_saved_reading(found.text, state_dir)
+    if reading is None:
+        found.reject_relay_errors()
         return found
-    return parse_cluster_file(found.text.encode(), str(found.path), found.path.absolute().parent, reading)
+    base = found.path.absolute().parent
+    return parse_cluster_file(found.text.encode(), str(found.path), base, reading, is_stored=True)
 
 
-def guards_by_default(state_dir: Path) -> bool:
-    """Return the default of `router.guard` for the cluster that has run here. It is true for a new one."""
+def _find_saved_reading(text: str, state_dir: Path) -> str | None:
+    try:
+        known = RevisionFiles(state_dir).list_ids()
+        # Format 1 has no revisions, so the file stands for what has run.
+        return FIRST_VERSION if not known and _had_first_format(state_dir) else find_reading(text, known)
+    except PermissionError:
+        # No daemon starts with such a directory, and the host checks name the cause.
+        return None
+
+
+def guards_by_default(state_dir: Path, new: Cluster) -> bool:
+    """Return the default of `router.guard` for the cluster that has run here, or else for the `new` one."""
     files = RevisionFiles(state_dir)
     try:
         newest = next(filter(None, map(files.load_text, files.list_ids())), None)
-        return newest.guards_entry if newest else not _had_first_format(state_dir)
+        return newest.guards_entry if newest else not _had_first_format(state_dir) and guards_first_router(new)
     except PermissionError:
         # No daemon starts with such a directory, and the host checks name the cause.
         return True

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from yrnode.config.arguments import merge_rank_args
 from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
 from yrnode.config.layout import get_head_node, list_router_groups
+from yrnode.config.relay import ADD_RELAY
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.router.client_keys import list_client_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_FLAG, API_KEY_VARIABLE
@@ -22,7 +23,9 @@ def check_entry(context: PreflightContext, *, guards_by_default: bool) -> Iterat
         return
     has_key = any(list_client_keys(cluster, name, context.host.engine_env) for name in list_router_groups(cluster))
     if router.guard is None and (not guards_by_default or (has_key and router.relay is None)):
-        yield Finding.warning(NAME, OPEN_ENTRY, advice=f"{CLOSING}; false keeps it open without this warning")
+        advice = f"{CLOSING}; false keeps it open without this warning"
+        lacks_relay = router.kind == "command" and router.relay is None
+        yield Finding.warning(NAME, OPEN_ENTRY, advice=f"{ADD_RELAY}, {advice}" if lacks_relay else advice)
     if router.relay is not None and router.guard is not False and context.host.node in router.all_nodes:
         yield from _check_config_files(context)
     if names := [spec.name for spec in context.specs if f"--{API_KEY_FLAG}" in spec.argv]:

@@ -31,7 +31,7 @@ RELEASE_NAMES = {
     ],
 }  # fmt: skip
 """The same for the release of blocks that decode does not fetch."""
-_USE_PROXY = "set router.kind: ascend-proxy with its script and relay: true, or install an older vLLM"
+_USE_PROXY = "set router.kind: ascend-proxy with its script, or install an older vLLM"
 _COST = "so the blocks of cancelled requests wait for the connector's timeout"
 
 

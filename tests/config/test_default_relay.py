@@ -1,0 +1,165 @@
+"""Every router but a command has the relay, except in a text that yrnode 0.6.0 has stored."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster_file import REMOVED, ClusterFile
+from yrnode.config.entry_access import guards_first_router, inherit_guard
+from yrnode.config.load import parse_cluster_file
+from yrnode.config.router import RELAY_IS_REQUIRED
+from yrnode.model.errors import UsageError
+from yrnode.model.revision import Revision
+from yrnode.model.versions import FIRST_VERSION, RELAY_READING
+from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.rendering import Renderer
+from yrnode.node.revisions.startup import keep_reading
+
+BASE = ClusterFile(
+    {
+        "cluster": "c",
+        "nodes": {"a": {"address": "10.0.0.1"}},
+        "groups": {
+            name: {"ranks": {"a": 1}, "devices": {"a": [at]}, "port": 8001 + at, "model": "m"}
+            for at, name in enumerate("pd")
+        },
+        "router": {"node": "a", "groups": ["p", "d"]},
+    }
+)
+STAGES = {"router.groups": REMOVED, "router.prefill": "p", "router.decode": "d"}
+PROXY = {"router.script": "/proxy.py"}
+VLLM_ROUTER = {"router.kind": "vllm-router"}
+LAYERWISE = {**STAGES, **PROXY, "router.kind": "layerwise-proxy"}
+COMMAND = {"router.kind": "command", "router.argv": ["route"]}
+OFF = {"router.relay": False}
+NAMED_RELAY = {"nodes.relay": {"address": "10.0.0.2"}}
+RENDERER = Renderer("/cluster.yaml", "a", Path("/state"), {})
+each_known_router = pytest.mark.parametrize("router", [PROXY, VLLM_ROUTER, LAYERWISE])
+
+
+def parse(changes):
+    return parse_cluster_file(str(BASE.changed(changes)).encode(), "file", Path("/"))
+
+
+def apply(changes, *known, **options):
+    new = Revision(len(known) + 1, str(BASE.changed(changes)))
+    return RENDERER.mark_reading(new, [revision.id for revision in known], "file", **options)
+
+
+def store_as_earlier(changes):
+    return Revision(1, str(BASE.changed(changes)), version="0.6.0", reading=FIRST_VERSION)
+
+
+def get_router(revision):
+    return RENDERER.parse_text(revision, "file").router
+
+
+@pytest.mark.parametrize(
+    ("changes", "kind", "has_relay"),
+    [
+        ({}, "relay", True),
+        ({"router.relay": {"max_wait": "1m"}}, "relay", True),
+        (PROXY, "ascend-proxy", True),
+        (VLLM_ROUTER, "vllm-router", True),
+        (LAYERWISE, "layerwise-proxy", True),
+        (COMMAND, "command", False),
+        (COMMAND | OFF, "command", False),
+    ],
+)
+def test_the_kind_and_the_relay_of_a_new_file(changes, kind, has_relay):
+    router = get_router(apply(changes))
+    assert (router.kind, router.relay is not None) == (kind, has_relay)
+
+
+@pytest.mark.parametrize("key", [{"router.args.workers": 1}, {"router.env.A": "1"}, {"router.health": "/h"}])
+def test_another_key_of_the_sample_proxy_needs_its_script(key):
+    with pytest.raises(UsageError, match="ascend-proxy needs script"):
+        apply(key)
+
+
+@pytest.mark.parametrize("router", [{}, PROXY, VLLM_ROUTER, LAYERWISE])
+@pytest.mark.parametrize("off", [False, "off"])
+def test_the_relay_of_a_new_file_cannot_be_off(router, off, tmp_path):
+    changes = {**router, "router.relay": off}
+    for read in (apply, lambda changes: keep_reading(parse(changes), tmp_path)):
+        with pytest.raises(UsageError, match=rf"^file:\d+: router.relay: {RELAY_IS_REQUIRED}$"):
+            read(changes)
+
+
+@pytest.mark.parametrize(
+    ("changes", "port"),
+    [
+        (PROXY, 8000),
+        (LAYERWISE, 8003),
+        ({**LAYERWISE, "groups.p.port": 9000}, 8001),
+        ({**VLLM_ROUTER, "router.args.host": "0.0.0.0", "api.listen": "127.0.0.1:8003"}, 8004),
+        ({**VLLM_ROUTER, "router.args.port": 8000}, 8000),
+        ({**LAYERWISE, "router.relay.router_port": 7000}, 7000),
+    ],
+)
+def test_the_program_behind_the_relay_gets_a_free_port(changes, port):
+    assert get_router(apply(changes)).own_port == port
+
+
+def test_a_written_port_is_not_moved():
+    with pytest.raises(UsageError, match="port 8001 of a is used by group p"):
+        apply({**LAYERWISE, "router.relay.router_port": 8001})
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_guarded"),
+    [
+        ({}, True),
+        (VLLM_ROUTER, True),
+        (COMMAND | STAGES, True),
+        ({**PROXY, "router.relay": True}, True),
+        (PROXY, False),
+        (LAYERWISE, False),
+        (VLLM_ROUTER | STAGES, False),
+        ({**VLLM_ROUTER, "router.args.api-key": "k"}, False),
+        ({**VLLM_ROUTER, "router.args.api-key-validation-urls": "http://keys"}, False),
+    ],
+)
+def test_an_added_relay_demands_no_key_that_the_router_would_not_demand(changes, is_guarded):
+    cluster = parse(changes).cluster
+    assert guards_first_router(cluster) == is_guarded
+    assert inherit_guard([parse({"router": REMOVED}).cluster], cluster, was_default=True) == is_guarded
+
+
+def test_an_endpoint_stays_guarded_when_the_needless_key_is_removed():
+    assert inherit_guard([parse({**PROXY, "router.relay": True}).cluster], parse(PROXY).cluster, was_default=True)
+
+
+# Delete in 0.8.0: the tests below.
+
+
+@each_known_router
+@pytest.mark.parametrize("more", [{}, OFF, NAMED_RELAY])
+def test_a_stored_text_keeps_its_router_without_the_relay(router, more, tmp_path):
+    stored = store_as_earlier(router | more)
+    assert get_router(stored).is_bare
+    assert apply(router | more, stored).reading == stored.reading
+    RevisionFiles(tmp_path).save_text(stored)
+    assert keep_reading(parse(router | more), tmp_path).cluster.router.is_bare
+
+
+@each_known_router
+@pytest.mark.parametrize("latest", [{}, {"latest": FIRST_VERSION}])
+def test_an_edit_brings_the_relay_for_good(router, latest):
+    stored = store_as_earlier(router)
+    changes = {**router, "env.A": "1"}
+    edited = apply(changes, stored, **latest)
+    assert get_router(edited).has_added_relay
+    assert apply(changes, stored, edited, **latest).reading == edited.reading == RELAY_READING
+    old, new = (RENDERER.parse_text(revision, "file") for revision in (stored, edited))
+    assert not inherit_guard([old], new, was_default=True)
+
+
+@pytest.mark.parametrize(("more", "problem"), [(OFF, "cannot be off"), (NAMED_RELAY, "has the name relay")])
+def test_an_edit_does_not_fall_back_to_a_router_without_the_relay(more, problem):
+    with pytest.raises(UsageError, match=problem):
+        apply({**PROXY, **more, "env.A": "1"}, store_as_earlier(PROXY | more))
+
+
+def test_a_text_that_names_its_relay_keeps_the_id_that_earlier_nodes_compute():
+    assert apply({**PROXY, "router.relay": True}).reading == FIRST_VERSION
