@@ -116,6 +116,7 @@ def test_a_failure_since_the_plan_holds_the_round_back(changes, outages):
         (None, "backoff", 2, "", "waits"),
         (None, "backoff", 3, "", "fails"),
         ("g", "ready", 0, "wrong-answers 10", "fails"),
+        ("g", "unhealthy", 0, "model-collapsed 10", "fails"),
         ("g", "cleaning", 0, "device-busy 09", "waits"),
         ("g", "cleaning", 0, "device-busy 05", "fails"),
     ],

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.policy.snapshots import PASSED, record
+from tests.policy.snapshots import DEATH, PASSED, record
 from tests.policy.test_policy_wrong_answers import COLLAPSE, ON_TRIAL, ONE_KIND, create_rank
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
@@ -99,8 +99,11 @@ class Replicas:
         self.records[name] = self.records[name].begin_next_generation(GroupState.STOPPING, cause)
         self.ranks[name] = replace(self.ranks[name], state=ComponentState.STOPPED)
 
+    def _crash(self, name: str) -> None:
+        self._stop(name, DEATH)
+
     def _update(self, name: str) -> None:
-        self._stop(name)
+        self._stop(name, Cause(Reason.COUPLED, "restarts with another group"))
         self.records[name] = replace(self.records[name], rollout=ON_TRIAL)
 
     def _add(self, name: str) -> None:
@@ -205,7 +208,7 @@ TOGETHER = "collapse a1; collapse a2"
         pytest.param(f"{STILL_COLLAPSED}; wait 9999", "a2", "a1", id="it has not"),
         pytest.param(f"{STILL_COLLAPSED}; wait 9999; forget a1", "a2", "a1", id="a new daemon keeps it out"),
         pytest.param(f"{STILL_COLLAPSED}; wait 9999; forget a1; collapse a1; pass a2", "a2", "a1", id="and running"),
-        pytest.param(f"{STILL_COLLAPSED}; stop a1; start a1", "a2", "a1", id="so does a restart by an operator"),
+        pytest.param(f"{STILL_COLLAPSED}; crash a1; start a1", "a2", "a1", id="so does a start after a crash"),
         pytest.param(f"{STILL_COLLAPSED}; stop a2", "a1", "a1", id="it returns if no other one serves"),
         pytest.param(f"{RESTARTED}; pass a1; wait 99; collapse a1; pass a2", "a2", "a1", id="again soon"),
         pytest.param(f"{RESTARTED}; pass a1; wait 600; collapse a1; pass a2", "a2", "a1 a1", id="again much later"),
@@ -276,11 +279,12 @@ def test_prefill_restarts_first(groups: str, steps: str, routed: str, restarts: 
         ("update a1; start a1; wait 60", "a1 a2"),
         ("update a1; start a1; stumble a1; wait 999", "a2"),
         ("update a1; start a1; stop a2", "a1"),
-        ("update a1; start a1; stop a2; start a2", "a1 a2"),
+        ("update a1; start a1; crash a2; start a2", "a1 a2"),
         ("update a1; update a2; start a1; start a2", "a1"),
         ("update a1; start a1; pass a1; forget a1", "a1 a2"),
         ("add a1; start a1", "a2"),
-        ("stop a1; start a1", "a1 a2"),
+        ("stop a1; start a1", "a2"),
+        ("crash a1; start a1", "a1 a2"),
     ],
 )
 def test_in_a_rollout_clients_wait_for_the_first_probes(steps: str, routed: str) -> None:

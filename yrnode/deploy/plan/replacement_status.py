@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 BLOCKED_AFTER_S = 300.0
 ROUTER_PARTS = (ROUTER, RELAY, KEEPALIVED)
+_WRONG_ANSWERS = (Reason.WRONG_ANSWERS.value, Reason.MODEL_COLLAPSED.value)
 _COUNTED = {reason.value for reason in COUNTED_REASONS}
 _BLOCKING = {reason.value for reason in (*HOST_PROBLEMS, Reason.START_STUCK)}
 
@@ -125,7 +126,7 @@ def list_failures(status: StatusJson, groups: Collection[str], ignored: Collecti
             yield "; ".join(filter(None, (f"{name}: {failure['message']}", failure["detail"])))
         for fault in read_component_faults(name, status):
             has_lasted = _parse_time(status["at"]) - _parse_time(fault["since"]) >= BLOCKED_AFTER_S
-            if fault["kind"] == Reason.WRONG_ANSWERS.value or (fault["kind"] in _BLOCKING and has_lasted):
+            if fault["kind"] in _WRONG_ANSWERS or (fault["kind"] in _BLOCKING and has_lasted):
                 yield fault["text"]
 
 

@@ -240,11 +240,13 @@ def lacks_first_probes(group: GroupView, snapshot: Snapshot) -> bool:
 
 
 def must_hold_clients(group: str, snapshot: Snapshot) -> bool:
-    """Whether clients wait for the group's first probes while another replica serves: in a rollout, or after a
-    collapse."""
+    """Whether clients wait for the group's first probes while another replica serves: in a rollout, after another
+    planned restart, or after a collapse."""
     record = get_group_record(group, snapshot)
     if record is None or not any(each.lacks_first_probes for each in snapshot.cluster.phase_reports(group).values()):
         return False
     is_updated = record.rollout.may_return and not record.rollout.has_served
     is_added = record.generation == 1 and get_number(record.rollout.revision) > 1
-    return is_updated or is_added or _is_collapsed(group, update_collapses(snapshot))
+    # `deploy` rolls out an image by stopping and starting the group.
+    is_planned = record.cause.reason is Reason.OPERATOR
+    return is_updated or is_added or is_planned or _is_collapsed(group, update_collapses(snapshot))
