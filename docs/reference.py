@@ -43,6 +43,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.model.units import format_time_span
 from yrnode.policy.components import restart
 from yrnode.programs import health_checks, specs
+from yrnode.programs.vllm.preflight.known_faults import KNOWN_FAULTS
 from yrnode.telemetry.gauges import Gauges
 from yrnode.telemetry.metrics import Metrics
 
@@ -318,6 +319,11 @@ def format_tested_combinations() -> str:
     return format_table(("connector", "store", "model and settings", "vllm-ascend", "test in `tests/ascend/`"), rows)
 
 
+def format_known_faults() -> str:
+    rows = ((fault.subject, ", ".join(fault.releases), fault.effect, fault.cure) for fault in KNOWN_FAULTS)
+    return format_table(("combination", "vllm-ascend", "what happens", "what works"), rows)
+
+
 def format_errors(language: int) -> str:
     """`language`: 0 for English, 1 for Chinese."""
     columns, roles, yes = ERROR_WORDS[language]
@@ -403,6 +409,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "restarts": format_restarts,
     "intended-differences": format_intended_differences,
     "tested-combinations": format_tested_combinations,
+    "known-faults": format_known_faults,
     "errors": lambda: format_errors(0),
     "errors-zh": lambda: format_errors(1),
     **api_reference.PARTS,

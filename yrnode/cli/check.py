@@ -83,7 +83,7 @@ def run(args: argparse.Namespace) -> int:
         found = read_file_as_applied(args)
         cluster = found.cluster
         uses_ssh = args.all and (args.trial or not _has_daemon(args))
-        findings, notes = _check_over_ssh(found, args) if uses_ssh else _check_host(cluster, args)
+        findings, notes = _check_over_ssh(found, args) if uses_ssh else _check_host(found, args)
         if args.all and not uses_ssh:
             notes.append("the other nodes are only compared; to check them over ssh: yrnode deploy --dry-run")
         findings += (Finding.warning("cluster file", line) for line in found.warnings)
@@ -232,11 +232,12 @@ def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supp
         return [Finding.blocker("hosts", line) for line in e.lines]
 
 
-def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
+def _check_host(file: ClusterFile, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
     """Check this host, and return the findings and notes for the operator.
 
     Raises UsageError if the cluster cannot run.
     """
+    cluster = file.cluster
     try:
         node = identify_node(cluster, args.node, prefer_saved=True)
     except UsageError as e:
@@ -245,7 +246,7 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
             raise
         return _report_unchecked_host(cluster, str(e), is_node=args.trial or bool(list_local_nodes(cluster))), []
     is_here = find_interface(cluster.nodes[node].address) is not None
-    context = create_context(cluster, node, is_here=is_here, is_trial=args.trial)
+    context = create_context(cluster, node, file.text, is_here=is_here, is_trial=args.trial)
     host, specs = context.host, context.specs
     notes = [*describe_proxy_variables(host, specs), *preflight.describe_variables(host, specs)]
     if not is_here:

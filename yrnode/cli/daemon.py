@@ -41,6 +41,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.served_files import has_served
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import lock_node
@@ -145,7 +146,8 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
         specs = components.build_specs(host)
         # Only the very first start fails for a service: later, the ranks must come back after a reboot.
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
-        errors, warnings = preflight.evaluate_start(host, specs, optional)
+        served = partial(has_served, renderer.state_dir, local.current.text)
+        errors, warnings = preflight.evaluate_start(host, specs, optional, served)
     if errors and local.is_in_use:
         hint = f" (in revision {local.current.number}; after an edit of the file, run: yrnode apply --local)"
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])

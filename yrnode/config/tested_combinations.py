@@ -22,6 +22,7 @@ class Trait(Enum):
 
     HYBRID_MODEL = "with a hybrid model"
     POOLING_MODEL = "with a pooling model (embedding, reranking)"
+    C8_CACHE = "with a C8 KV cache"
     PIPELINE = "with pipeline parallelism"
     ASYNC = "with load_async"
     ASYNC_IN_STAGE = "with load_async in prefill or decode"

@@ -32,6 +32,7 @@ REDUCIBLE = {
     "Or `bin.vllm` overrides a seed that yrnode has chosen",
     "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
     "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
+    "known faults": "the installed vllm-ascend is [wrong or crashes](#known-faults) with a group's connector",
     "handoff": "with `kind: relay` for prefill and decode, the installed vLLM is missing a name that the relay uses",
     "Rust frontend": "the file turns it on for prefill or decode behind a relay, which need the middleware",
     "yr.datasystem": "the ranks' Python fails to import the SDK",

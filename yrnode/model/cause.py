@@ -104,6 +104,7 @@ class Reason(OpenEnum):
     POOR_RESPONSES = "poor-responses"  # far more responses of a replica are empty, short or broken than of its equals
     REJECTING_REPLICA = "rejecting-replica"  # it rejects requests that a replica with equal settings accepts
     NO_RELAY = "no-relay"  # a router still runs without the relay, as yrnode 0.6.0 has stored it
+    REFUSED_SETTINGS = "refused-settings"  # a file that has served has settings that a first start would refuse
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

@@ -71,6 +71,12 @@ class _SavedBackends(Extensible):
     urls: tuple[Text, ...] = ()
 
 
+def read_group_record(state_dir: Path, name: str) -> GroupRecord | None:
+    """Return the saved record of a group. Unlike a daemon, this leaves a damaged file where it is."""
+    saved = SavedFile(state_dir / GROUPS_DIR / f"{name}.json", _SavedGroup).load()
+    return saved.record if saved else None
+
+
 class PersistedState:
     """Files are loaded before the daemon serves, and saved in the background. A save may end with an OSError."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from yrnode.model.spec import ComponentSpec
@@ -109,13 +109,16 @@ def run_start_checks(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_start(
-    host: Host, specs: Sequence[ComponentSpec], optional: Collection[str] = ()
+    host: Host,
+    specs: Sequence[ComponentSpec],
+    optional: Collection[str] = (),
+    has_served: Callable[[str], bool] = lambda _: False,
 ) -> tuple[list[str], list[str]]:
     """Return the reasons for `yrnode run` not to start, and the warnings, blockers first.
 
-    `optional`: the components without which the node starts.
+    `optional`: the components without which the node starts. `has_served`: as in `PreflightContext`.
     """
-    context = PreflightContext(host, specs, directories.is_node_running(host))
+    context = PreflightContext(host, specs, directories.is_node_running(host), has_served=has_served)
     found = run_start_checks(context)
 
     def list_reasons() -> list[str]:

@@ -102,7 +102,7 @@ def test_unsafe_settings_are_also_named_with_another_store(tmp_path, group, cure
 
 @pytest.mark.parametrize("has_config", [False, True])
 def test_a_model_that_cannot_be_read_is_not_called_tested(tmp_path, monkeypatch, has_config):
-    monkeypatch.setattr(untested_connectors, "_read_release", lambda _: "0.23.0")
+    monkeypatch.setattr(untested_connectors, "read_release", lambda _: "0.23.0")
     if has_config:
         (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen3"}))
     context = create_context(tmp_path, CLUSTER.replace("model: m,", f"model: {tmp_path},"))

@@ -84,6 +84,8 @@ def _reduce_findings(node: DeployedNode, before: Inspection | None) -> list[Find
     """Return the node's findings, in which a blocker that it also has without the change is only a warning."""
     known = {(finding.name, finding.message) for finding in before.findings} if before else set()
     old = [finding for finding in _list_blockers(node) if (finding.name, finding.message) in known]
+    # A refusal has its own rule for a file that has served.
+    old = [finding for finding in old if not finding.refused_target]
     if node.successor:
         # Neither the new container nor the old one could start again.
         old = [finding for finding in old if not finding.blocks_start]

@@ -18,6 +18,7 @@ from yrnode.programs import node_differences
 from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.programs.datasystem import preflight_client
 from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backend
+from yrnode.programs.vllm.preflight.rank_setup import ASCEND
 
 MAX_DIFFERENCES = 5
 """The most differences that are shown for one node. A wrong model has hundreds."""
@@ -32,7 +33,7 @@ _SOURCES = {
     "bin.vllm": "install vllm-ascend, set bin.vllm to its path, or set deploy.image",
 }
 _OF_HARDWARE = (npus.NAME, npus.LINKS, npus.ADDRESSES, ascend_versions.CANN, ascend_versions.DRIVER)
-_OF_IMAGE = (yuanrong_backend.ASCEND, "transformers")
+_OF_IMAGE = (ASCEND, "transformers")
 _OF_DATASYSTEM = (yuanrong_backend.SDK, yuanrong_backend.PAIR, preflight_client.NAME)
 
 

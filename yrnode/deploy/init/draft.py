@@ -31,9 +31,8 @@ from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.programs.vllm.preflight import pool_files
 from yrnode.programs.vllm.preflight.cache_capacity import compute_capacities, describe_capacities
 from yrnode.programs.vllm.preflight.model_description import ModelDescription, ModelReader
-from yrnode.programs.vllm.preflight.rank_setup import list_cluster_setups
+from yrnode.programs.vllm.preflight.rank_setup import ASCEND, list_cluster_setups
 from yrnode.programs.vllm.preflight.untested_connectors import warn_of_untested
-from yrnode.programs.vllm.preflight.yuanrong_backend import ASCEND
 
 _FLAGS_OF_GUIDE = {
     ("enable-auto-tool-choice", "tool-call-parser"): "requests with tools get status 400",

@@ -150,7 +150,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     unused_copies = _check_unused_copies(cluster, request)
     cluster = _replace_paths(use_copies(cluster, request.programs), request.files)
     is_trial = request.is_trial or request.is_beside_daemon
-    context = create_context(cluster, node, is_trial=is_trial, is_draft=request.is_draft)
+    context = create_context(cluster, node, request.text, is_trial=is_trial, is_draft=request.is_draft)
     context = replace(context, driver=request.driver)
     # On a running node, `apply` lets vLLM check what has changed.
     findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)

@@ -488,6 +488,14 @@ ADVICE = {
         condition="a rank [may load the cached blocks](../runbook.md#groups-have-the-same-cache-keys) of a group "
         "with another model or other settings",
     ),
+    Reason.REFUSED_SETTINGS: _act(
+        "配置存在已知问题",
+        "correct the cluster file, which is refused at its next change otherwise; nothing restarts for this",
+        "需要处理：请修正集群文件，否则下次修改该文件时将被拒绝；yrnode 不会因此重启任何组件。",
+        RunbookSection("A file that has served is refused", "已在使用的集群文件被拒绝"),
+        "yrnode apply --rollout",
+        condition="a file that has served has settings that [a first start would refuse](checks.md#refusals)",
+    ),
     Reason.SLOW_REPLICA: _watch(
         "副本过慢",
         "check the network to {target}, and compare its NPUs, CPUs and flags with those of its replicas; "

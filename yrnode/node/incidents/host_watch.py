@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 
 from yrnode.model.cause import START_FAILURES, Cause, Reason
@@ -70,15 +70,21 @@ class CheckRecord:
 
     def list_faults(self) -> list[Finding]:
         """Return the findings that may explain a failed start, also those that `warn_only` names."""
-        return [f for f in self.found if f.blocks_start or f.may_fail_start or (f.devices and self._is_unaccepted(f))]
+        found = (finding for finding in self.found if not finding.refused_target)
+        return [f for f in found if f.blocks_start or f.may_fail_start or (f.devices and self._is_unaccepted(f))]
 
     def list_changes(self, context: PreflightContext) -> list[Finding]:
         """Return the findings that need an operator, even while everything runs."""
+        found = [finding for finding in self.found if not finding.refused_target]
         return [
             finding
-            for finding, reduced in zip(self.found, apply_warn_only(self.found, context.host.cluster), strict=True)
+            for finding, reduced in zip(found, apply_warn_only(found, context.host.cluster), strict=True)
             if finding.is_expiring or reduced.blocks_start or (_is_serious(reduced) and self._is_unaccepted(finding))
         ]
+
+    def list_refusals(self, context: PreflightContext, targets: Collection[str]) -> list[Finding]:
+        """Return the refusals of these targets, unless the operator has accepted them with `warn_only`."""
+        return [f for f in self.found if f.refused_target in targets and f.name not in context.host.cluster.warn_only]
 
     def _is_unaccepted(self, finding: Finding) -> bool:
         is_accepted = self.accepted is None or _identify(finding) in self.accepted
@@ -146,6 +152,9 @@ class HostWatch:
         for (_, check), found in zip(due, run_each(due, context, FULL_TIMEOUT_S), strict=True):
             records[check].add_result(found, self._changes)
         changes = [finding for _, check in watched for finding in records[check].list_changes(context)]
+        # A revision also has the targets that have long been rolled out to another one.
+        targets = [target for target, installed in self.state.revisions.installed.items() if installed == revision]
+        changes += (finding for _, check in watched for finding in records[check].list_refusals(context, targets))
         faults = [finding for record in records.values() for finding in record.list_faults()]
         return faults if is_failing else [], changes
 
@@ -166,7 +175,8 @@ class HostWatch:
 
 
 def _create_problem(change: Finding) -> NodeProblem:
-    cause = Cause(Reason.HOST_CHANGED, f"{change.name}: {change.message}", change.advice)
+    reason = Reason.REFUSED_SETTINGS if change.refused_target else Reason.HOST_CHANGED
+    cause = Cause(reason, f"{change.name}: {change.message}", change.advice)
     return NodeProblem(cause, time.monotonic(), is_expiring=change.is_expiring)
 
 

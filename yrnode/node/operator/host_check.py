@@ -11,6 +11,7 @@ from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
 from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
+from yrnode.node.revisions.served_files import has_served
 from yrnode.node.revisions.startup import guards_by_default
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import specs as components
@@ -28,17 +29,18 @@ STATE_TIMEOUT_S = 5.0
 
 
 def create_context(
-    cluster: Cluster, node: str, *, is_here: bool = True, is_trial: bool = False, is_draft: bool = False
+    cluster: Cluster, node: str, text: str, *, is_here: bool = True, is_trial: bool = False, is_draft: bool = False
 ) -> PreflightContext:
     """Build the context of the host checks.
 
-    `is_draft`: the file has not been reviewed, so its commands do not run. Raises UsageError if the cluster cannot
-    run.
+    `text`: of the cluster file. `is_draft`: the file has not been reviewed, so its commands do not run. Raises
+    UsageError if the cluster cannot run.
     """
     host = _create_host(_omit_missing_certificates(cluster) if is_trial else cluster, node, is_here, is_draft)
     reject_later_format(host.directories.state_dir)
     is_running = is_here and (_is_daemon_running(host) or is_node_running(host))
-    return PreflightContext(host, components.build_specs(host), is_running, is_trial=is_trial)
+    served = partial(has_served, host.directories.state_dir, text)
+    return PreflightContext(host, components.build_specs(host), is_running, is_trial=is_trial, has_served=served)
 
 
 def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:

@@ -22,6 +22,7 @@ class SavedRevisions(Extensible):
 
     `current`: empty until the node has a revision. `file`, `node`: what the daemon was started with.
     `scripts_digest`: of the scripts of `env_from`, when the revision became the current one.
+    `accepted`: the last revision that has passed the checks of this node.
     """
 
     current: Name = ""
@@ -32,6 +33,12 @@ class SavedRevisions(Extensible):
     node: Name = ""
     check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
     replacements: Replacements = field(default_factory=Replacements)
+    accepted: Name = ""
+
+    @property
+    def last_accepted(self) -> str:
+        """The accepted revision, or the current one if no result of a check was saved."""
+        return self.accepted or self.current
 
 
 class RevisionFiles:

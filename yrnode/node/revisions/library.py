@@ -199,6 +199,7 @@ class RevisionLibrary:
         revisions = self.node_state.revisions
         renderer = self.renderer
         current = self.next_current or ("" if revisions.is_provisional else revisions.current)
+        is_accepted = current and revisions.check.revision and not revisions.check.problem
         state = SavedRevisions(
             current,
             revisions.installed,
@@ -208,6 +209,7 @@ class RevisionLibrary:
             renderer.node,
             revisions.check_limits,
             revisions.replacements,
+            revisions.check.revision if is_accepted else self.saved.last_accepted,
             unknown_fields=self.saved.unknown_fields,
         )
         latest, save = self._saving or (None, None)

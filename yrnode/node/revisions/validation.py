@@ -29,6 +29,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
+from yrnode.node.revisions.served_files import has_served
 from yrnode.policy.components.cached_blocks import list_block_rollbacks
 from yrnode.policy.revisions.changed_weights import list_examined_groups
 from yrnode.policy.revisions.current import choose_current
@@ -138,7 +139,8 @@ class RevisionValidator:
         if not (rendered and rendered.specs and loaded) or self._state.node_name not in loaded.cluster.active_nodes:
             return None
         host = library.renderer.create_host(loaded, library.current.cluster)
-        return PreflightContext(host, rendered.specs, node_running=True)
+        served = partial(has_served, library.renderer.state_dir, loaded.revision.text)
+        return PreflightContext(host, rendered.specs, node_running=True, has_served=served)
 
     async def _check_flags(self, revision: str, specs: Iterable[ComponentSpec]) -> None:
         """Accept the revision, and then let the programs parse the changed command lines of the ranks 0."""
@@ -258,7 +260,9 @@ def _find_spare_problem(renderer: Renderer, current: LoadedRevision) -> str:
         cluster = exchange_roles(current.cluster, node, renderer.node)
         try:
             host = renderer.create_host(replace(current, cluster=cluster), cluster)
-            problem = find_revision_problem(PreflightContext(host, build_specs(host), node_running=True), None, ())
+            # A spare only continues what the replaced node has accepted, so nothing is refused here.
+            context = PreflightContext(host, build_specs(host), node_running=True, has_served=lambda _: True)
+            problem = find_revision_problem(context, None, ())
         except UsageError as e:
             problem = e.lines[0]
         if problem:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 
@@ -47,6 +47,8 @@ class Finding:
     blocks_start: bool = False
     """`yrnode run` refuses to start, because the start would certainly fail. Other blockers may be wrong, or only
     reduce cache hits, so only `yrnode check` fails."""
+    refused_target: str = ""
+    """The rollout target that could start, but must not (`PreflightContext.refuse`)."""
     is_summary: bool = False
     """It states that all is well, so it is left out if a program reports a problem under the same name."""
     component: str = ""
@@ -153,6 +155,19 @@ class PreflightContext:
     driver: DriverReadings | None = None
     record_npus: Callable[[tuple[Npu, ...]], None] | None = None
     """Gets the NPUs that a check has read, so that the driver's tool need not run again to show them."""
+    has_served: Callable[[str], bool] = field(default=lambda _: False)
+    """Whether a rollout target has been ready with this cluster file. It reads files."""
+
+    def refuse(self, target: str, name: str, message: str, advice: str) -> Finding:
+        """Return a blocker for settings with which the target could start, but would do harm.
+
+        It applies to a first start and to a changed file. A file with which the target has served gets a warning and
+        a problem in the status instead, because a fault or an upgrade of yrnode must not become an outage.
+        """
+        refusal = replace(Finding.start_blocker(name, message, advice=advice), refused_target=target)
+        if self.has_served(target):
+            return refusal.as_warning("only a warning until the file changes, because it has served")
+        return refusal
 
     def select_specs(self, kind: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.kind == kind]

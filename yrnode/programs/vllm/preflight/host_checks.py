@@ -12,6 +12,7 @@ from yrnode.programs.vllm.preflight import (
     config_files,
     fast_recovery,
     frontend,
+    known_faults,
     kv_settings,
     model_files,
     npus,
@@ -21,6 +22,7 @@ from yrnode.programs.vllm.preflight import (
     rank_network,
     rank_servers,
 )
+from yrnode.programs.vllm.preflight.rank_setup import ASCEND
 
 
 def list_executables(host: Host) -> list[Executable]:
@@ -59,6 +61,7 @@ def list_checks(stage: Stage) -> Checks:
 
             return {
                 "vllm-ascend": yuanrong_backend.check_backend_before_start,
+                known_faults.NAME: known_faults.check_known_faults,
                 untested_connectors.NAME: untested_connectors.check_connectors,
             }
         case Stage.REVISION:
@@ -77,6 +80,7 @@ def list_checks(stage: Stage) -> Checks:
                 "models": model_files.check_model_files,
                 "NPUs": npus.check_npus,
                 "NPU links": npus.check_npu_links,
+                known_faults.NAME: known_faults.check_known_faults,
             }
         case Stage.QUERY:
             from yrnode.programs.vllm.preflight import (
@@ -88,8 +92,9 @@ def list_checks(stage: Stage) -> Checks:
 
             return {
                 "packages": python_packages.check_python_packages,
-                yuanrong_backend.ASCEND: yuanrong_backend.check_yuanrong_backend,
+                ASCEND: yuanrong_backend.check_yuanrong_backend,
                 device_plugin.NAME: device_plugin.check_device_plugin,
+                known_faults.NAME: known_faults.check_known_faults,
                 untested_connectors.NAME: untested_connectors.check_connectors,
             }
 

@@ -20,6 +20,8 @@ _GENERATING_ARCHITECTURE = re.compile(r"(Chat|LM|LMHead|Diffusion|Audio|Ultravox
 """The exceptions in that registry."""
 _SENTENCE_POOLING = re.compile(rb'"sentence_transformers\.[\w.]*Pooling"')
 _QUANTIZED_CACHE = re.compile(rb'(kv_cache_type|fa_quant_type|indexer_quant_type|self_attn\.quant_type)"\s*:\s*"\w')
+_C8_CACHE = re.compile(rb'"kv_cache_type"\s*:\s*"C8"')
+_C8_LAYER = re.compile(rb"k_proj\.kv_cache_scale")
 _MAX_FILE_BYTES = 1 << 27
 
 
@@ -31,6 +33,8 @@ class ModelDescription:
     has_pooling_module: bool = False
     """Sentence Transformers has saved it, perhaps with the architecture of a model that generates."""
     has_quantized_cache: bool = False
+    has_c8_cache: bool = False
+    """vllm-ascend gives its layers the attention for an INT8 cache. Models with latent attention have another one."""
 
 
 ModelReader = Callable[[str], ModelDescription]
@@ -40,18 +44,20 @@ def read_model(directory: str) -> ModelDescription:
     path = Path(directory)
     if not path.is_absolute():
         return ModelDescription()
+    quantization = _read_file(path / "quant_model_description.json")
     return ModelDescription(
         config=dict(model_files.load_model_config(path)),
-        has_pooling_module=_contains(path / "modules.json", _SENTENCE_POOLING),
-        has_quantized_cache=_contains(path / "quant_model_description.json", _QUANTIZED_CACHE),
+        has_pooling_module=bool(_SENTENCE_POOLING.search(_read_file(path / "modules.json"))),
+        has_quantized_cache=bool(_QUANTIZED_CACHE.search(quantization)),
+        has_c8_cache=bool(_C8_CACHE.search(quantization) and _C8_LAYER.search(quantization)),
     )
 
 
-def _contains(file: Path, pattern: re.Pattern[bytes]) -> bool:
+def _read_file(file: Path) -> bytes:
     # The files of a Hugging Face snapshot are links.
     with contextlib.suppress(OSError, RuntimeError), open_regular(file.resolve()) as stream:
-        return bool(pattern.search(stream.read(_MAX_FILE_BYTES)))
-    return False
+        return stream.read(_MAX_FILE_BYTES)
+    return b""
 
 
 def describe_served_model(model: str, flags: Mapping[str, Any], read: ModelReader) -> ModelDescription:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from yrnode.config.arguments import merge_rank_args, merge_rank_env, parse_flags
@@ -13,8 +14,14 @@ from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers
 from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.preflight.query import NoResult, Query, run_query
+from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.spec.config_file import find_file_args
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
+from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
+
+ASCEND = "vllm-ascend"
+_RELEASE_QUERY = Query(Path(__file__).with_name("packages_query.py"), "get_package_version")
 
 
 @dataclass(frozen=True)
@@ -39,6 +46,18 @@ class RankSetup:
 
 def read_rank_setup(rank: ComponentSpec) -> RankSetup:
     return RankSetup(rank.group or "", _add_file_flags(parse_command_line(rank.argv)), rank.env)
+
+
+def read_release(rank: ComponentSpec) -> str:
+    """Return the release of vllm-ascend in the rank's Python, or an empty string if it is not known."""
+    python = None if FAKE_MODULE in rank.program else find_python_command(rank.program, rank.env)
+    if not python:
+        return ""
+    try:
+        return str(run_query(_RELEASE_QUERY, python, rank, name=ASCEND) or "")
+    except NoResult:
+        # The check of the ranks' Python reports the reason.
+        return ""
 
 
 def list_cluster_setups(cluster: Cluster, release: str = "") -> Iterator[RankSetup]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
-from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import CPU_STORE, KINDS, Connector, ConnectorKind
@@ -13,21 +12,15 @@ from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.tested_combinations import STORE_CONNECTOR, Combination, Gap, Trait, find_gap, parse_series
 from yrnode.config.vllm_arguments import parse_number
 from yrnode.model.grouping import group_pairs
-from yrnode.model.spec import ComponentSpec
 from yrnode.model.text import shorten_names
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.query import NoResult, Query, run_query
-from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import model_description
 from yrnode.programs.vllm.preflight.model_description import ModelReader, read_model
-from yrnode.programs.vllm.preflight.rank_setup import RankSetup, read_rank_setup
-from yrnode.programs.vllm.preflight.yuanrong_backend import ASCEND
-from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
+from yrnode.programs.vllm.preflight.rank_setup import ASCEND, RankSetup, read_rank_setup, read_release
 
 # The warning has the name that earlier releases gave to its first cause.
 NAME = "connectors"
 STORE_NAME = "failed cache loads"
-QUERY = Query(Path(__file__).with_name("packages_query.py"), "get_package_version")
 _DEFAULT_STORE = "mooncake"
 _SEE_TABLE = "docs/reference/ranks.md lists the tested combinations"
 _CURES = {
@@ -44,7 +37,7 @@ _UNSAFE_SETTINGS = (Trait.RECOMPUTE, Trait.ASYNC, Trait.ASYNC_IN_STAGE, Trait.LA
 def check_connectors(context: PreflightContext) -> list[Finding]:
     ranks = [(rank, setup) for rank in context.select_specs("rank") if (setup := read_rank_setup(rank)).connectors]
     one_of_each_group = {rank.group: rank for rank, _ in ranks}
-    releases = {group: _read_release(rank) for group, rank in one_of_each_group.items()}
+    releases = {group: read_release(rank) for group, rank in one_of_each_group.items()}
     setups = [replace(setup, release=releases[rank.group]) for rank, setup in ranks]
     if warning := warn_of_untested(context.host.cluster, setups):
         return [warning]
@@ -54,17 +47,6 @@ def check_connectors(context: PreflightContext) -> list[Finding]:
     if not all(read_model(model).config for model in models):
         return [Finding.not_applicable(NAME, f"the kind of model is not known without its config.json; {_SEE_TABLE}")]
     return [Finding.ok(NAME, "ranks receive KV blocks only in tested ways")] if setups else []
-
-
-def _read_release(rank: ComponentSpec) -> str:
-    python = None if FAKE_MODULE in rank.program else find_python_command(rank.program, rank.env)
-    if not python:
-        return ""
-    try:
-        return str(run_query(QUERY, python, rank, name=ASCEND) or "")
-    except NoResult:
-        # The check of the ranks' Python reports the reason.
-        return ""
 
 
 def warn_of_untested(cluster: Cluster, setups: Iterable[RankSetup], read: ModelReader = read_model) -> Finding | None:
@@ -113,7 +95,7 @@ def _find_rank_traits(
     return {
         Trait.HYBRID_MODEL: model_description.has_hybrid_cache(model, flags),
         Trait.POOLING_MODEL: model_description.is_pooling(model, flags),
-        # With `kv_both`, the last stage of 0.23 does not pass its sampled tokens to the earlier ones.
+        Trait.C8_CACHE: model.has_c8_cache,
         Trait.PIPELINE: parse_number(flags.get("pipeline-parallel-size"), 1) > 1,
         Trait.LAYERWISE: bool(connector.extra.get("use_layerwise")),
     }

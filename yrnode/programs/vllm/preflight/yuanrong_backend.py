@@ -18,11 +18,11 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import backend_source, npus
+from yrnode.programs.vllm.preflight.rank_setup import ASCEND
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
 QUERY = Query(Path(__file__).with_name("packages_query.py"), "describe_backend")
-ASCEND = "vllm-ascend"
 SDK = "yr.datasystem"
 PAIR = "vllm-ascend with datasystem"
 SDK_DISTRIBUTION = "openyuanrong-datasystem"
