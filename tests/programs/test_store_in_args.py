@@ -52,7 +52,6 @@ def test_the_rank_gets_its_worker_and_is_checked(load, table, args):
 @pytest.mark.parametrize(
     "changes",
     [
-        {"env.DS_WORKER_ADDR": "127.0.0.1:1"},
         {"groups.s.per_rank.0.env.YR_CONFIG_PATH": "/own.json"},
         {"env_from": ["./own.sh"]},
         {"datasystem": False},
@@ -64,6 +63,18 @@ def test_a_rank_with_another_worker_keeps_its_environment(load, tmp_path, change
     (rank,) = load(changes).select_specs("rank")
     (without_store,) = load({**changes, "groups.s.args": {}}).select_specs("rank")
     assert (rank.env, rank.files) == (without_store.env, {})
+
+
+@pytest.mark.parametrize("has_workers", [True, False])
+@pytest.mark.parametrize("changes", [{"env.DS_WORKER_ADDR": "127.0.0.1:1"}, {"env_from": ["./own.sh"]}])
+def test_the_address_of_a_script_also_reaches_the_releases_that_read_only_the_file(
+    load, tmp_path, changes, has_workers
+):
+    (tmp_path / "own.sh").write_text("export DS_WORKER_ADDR=127.0.0.1:1")
+    (rank,) = load(changes if has_workers else changes | {"datasystem": False}).select_specs("rank")
+    files = {str(path): json.loads(text) for path, text in rank.files.items()}
+    assert files == {rank.env["YR_CONFIG_PATH"]: {"worker_addr": "127.0.0.1:1"}}
+    assert rank.env["DS_WORKER_ADDR"] == "127.0.0.1:1"
 
 
 def test_an_upgrade_makes_no_rollout_pending(load):

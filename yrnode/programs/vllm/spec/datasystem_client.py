@@ -34,9 +34,13 @@ def build_client_variables(host: Host, server: Server, rank: str) -> dict[str, s
     # Only with this key does a change of Remote H2D need a rollout of the group.
     follows_workers = host.cluster.groups[server.group].kv_connector.ascend_store is not None
     directory = host.get_working_dir(rank)
+    file = {FILE_VARIABLE: str(directory / "datasystem.json")}
+    if not follows_workers and ADDRESS_VARIABLE in _merge_own_variables(host, server):
+        # A script for an earlier release has only that variable. The file repeats it for the later ones.
+        return file
     return {
         ADDRESS_VARIABLE: get_worker_address(host.cluster, host.node),
-        FILE_VARIABLE: str(directory / "datasystem.json"),
+        **file,
         "DATASYSTEM_CLIENT_LOG_DIR": str(directory / "datasystem-logs"),
         **({REMOTE_H2D: "1"} if follows_workers and host.cluster.datasystem.remote_h2d else {}),
     }
@@ -67,13 +71,18 @@ def build_client_files(host: Host, server: Server, rank: str, env: Mapping[str, 
 
 
 def _find_store(host: Host, server: Server) -> AscendStore | None:
-    """Return the store whose client yrnode configures: that of `kv_connector`, or one in `args` without a worker."""
+    """Return the store whose client yrnode configures: that of `kv_connector`, or one in `args` without a file."""
     cluster = host.cluster
     group = cluster.groups[server.group]
     if group.kv_connector.ascend_store is not None:
         return group.kv_connector.ascend_store
-    own = {**host.engine_env, **merge_rank_env(cluster, group, host.node, server.first_rank)}
-    if not cluster.datasystem.enabled or ADDRESS_VARIABLE in own or FILE_VARIABLE in own:
+    own = _merge_own_variables(host, server)
+    if FILE_VARIABLE in own or not (cluster.datasystem.enabled or ADDRESS_VARIABLE in own):
         return None
     connectors = list_rank_connectors(format_arguments(merge_rank_args(group, host.node, server.first_rank)))
     return next((AscendStore.model_construct(extra=dict(c.extra)) for c in connectors if c.uses_datasystem), None)
+
+
+def _merge_own_variables(host: Host, server: Server) -> dict[str, str]:
+    group = host.cluster.groups[server.group]
+    return {**host.engine_env, **merge_rank_env(host.cluster, group, host.node, server.first_rank)}
