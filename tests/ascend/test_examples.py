@@ -46,6 +46,9 @@ def test_every_rank_is_accepted_and_its_connectors_start(lab, tmp_path):
     results = lab.probe(renders, level=level)
     found = {(result["render"], result["rank"]): (result["passed"], result["error"]) for result in results}
     assert found == {(path.stem, rank): (level, None) for path in renders for rank in list_ranks(path)}
+    for path in renders:
+        first, *others = (result["blocks"] for result in results if result["render"] == path.stem)
+        assert others == [first] * len(others), f"the ranks of {path.stem} share their blocks"
     if level == 2:
         for result in results:
             assert_that_the_connectors_have_started(result)

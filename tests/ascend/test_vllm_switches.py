@@ -10,7 +10,7 @@ from tests.support.vllm_spellings import SPELLINGS
 from tests.support.waiting import scale
 from yrnode.config import vllm_switches
 from yrnode.config.vllm_arguments import ABBREVIATIONS, normalize_flag
-from yrnode.programs.vllm.spec import block_settings
+from yrnode.injected.cache_plugin import block_settings
 
 pytestmark = [pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(1800)]
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.explain.test_feature_evidence import Node
-from tests.injected.cache_plugin.test_key_space import FILE, STAGES
+from tests.injected.cache_plugin.test_key_space import FILE
 from tests.policy.snapshots import view
 from tests.programs.conftest import by_name, create_host  # noqa: F401  a fixture
 from tests.support.cluster_file import REMOVED
@@ -17,6 +17,19 @@ from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.vllm.preflight.kv_settings import check_block_keys
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 
+WRITES = {"ascend_store": {"extra": {"consumer_is_to_put": True}}, "mooncake": {}}
+STAGES = {
+    "groups.a.role": "producer",
+    "groups.a.kv_connector.mooncake": {},
+    "groups.b.role": "consumer",
+    "groups.b.kv_connector": WRITES,
+    "groups.b.tensor_parallel": 4,
+    "groups.a.args.speculative-config": {"method": "mtp", "num_speculative_tokens": 1},
+    "groups.a.args.additional-config": {"enable_dsa_cp": True},
+    "groups.b.args.speculative-config": {"method": "mtp", "num_speculative_tokens": 3},
+    "groups.a.peer": "b",
+    "groups.b.peer": "a",
+}
 RANK = "rank/a/0"
 OTHER_MODEL = {"groups.b.model": "/models/dpo/final"}
 OWN_ROUTER = {key: value for key, value in STAGES.items() if not key.endswith(("peer", "mooncake"))}

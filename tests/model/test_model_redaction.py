@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from yrnode.injected.cache_plugin import block_settings
 from yrnode.model.redaction import Redactor, find_secret_values, redact_service, shorten_text
 from yrnode.model.secrets import is_secret_name, redact_argv, redact_env, redact_text
 from yrnode.programs.known_secrets import find_secret_key
-from yrnode.programs.vllm.spec import block_settings
 
 SECRET = "Tr0ub4dor-xYz"
 

@@ -80,7 +80,8 @@ class AscendLab:
     def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):
         """Give ranks to the real programs. `renders`: files with the output of `yrnode render --all -o json`.
 
-        Return a dictionary for each rank, with `render`, `rank`, `passed` (a level), `error`, `notes` and `log`.
+        Return a dictionary for each rank, with `render`, `rank`, `passed` (a level), `error`, `notes`, `log` and
+        `blocks` (the settings in the keys of its blocks).
         """
         words = [self.dir / "bin" / "ascend-probe", *renders, "--level", str(level), "--model", model]
         words += [f"--rank={pattern}" for pattern in ranks]

@@ -23,7 +23,7 @@ A tokenizer only chooses the token IDs, which a block's hash has already, and th
 blocks are computed.
 """
 _INDEX_FILES = "*.index.json"
-_OPTIONAL_WEIGHTS = "optional/*.safetensors"
+_OPTIONAL_WEIGHTS = "optional/**/*.safetensors"
 """The pattern of further weight files, which vllm-ascend reads although no index lists them."""
 _EXPERT = re.compile(r"experts\.\d+")
 _SAMPLE_BYTES = 4096
@@ -37,12 +37,12 @@ _READERS = 8
 
 def hash_model(path: Path) -> str:
     """Return the digest of a model's directory, or of its only file. A name on a hub has no files."""
-    return _hash_files(_list_files(path))
+    return _hash_files(list_model_files(path))
 
 
 def hash_weights(path: Path) -> tuple[str, str]:
     """Return two digests of a model's weight files: one of their names and sizes, and one of their content."""
-    files = {name: file for name, file in _list_files(path).items() if _is_weights(file)}
+    files = {name: file for name, file in list_model_files(path).items() if _is_weights(file)}
     sizes = sorted((name, file.stat().st_size) for name, file in files.items())
     return hashlib.sha256(json.dumps(sizes).encode()).hexdigest(), _hash_files(files)
 
@@ -53,7 +53,7 @@ def _hash_files(files: dict[str, Path]) -> str:
     return hashlib.sha256(json.dumps(digests, sort_keys=True).encode()).hexdigest()
 
 
-def _list_files(path: Path) -> dict[str, Path]:
+def list_model_files(path: Path) -> dict[str, Path]:
     """Return the model's weight and configuration files by their relative names.
 
     A subdirectory is read only for optional or indexed weights, because it may hold further checkpoints of a

@@ -1,19 +1,17 @@
 """Which ranks get the same first hash, in processes with a small stand-in for vLLM's engine."""
 
 import itertools
-import json
 import subprocess
 import sys
 from dataclasses import replace
 
 import pytest
 
-from tests.programs.conftest import CALLER, by_name
+from tests.programs.conftest import by_name
 from tests.support.cluster_file import STORE, ClusterFile
 from tests.support.waiting import scale
 from yrnode.injected.cache_plugin.key_space import ENGINE_MODULE, EXECUTOR_MODULE, HASH_MODULE
-from yrnode.injected.cache_plugin.settings import SETTINGS_FILE
-from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
+from yrnode.injected.cache_plugin.loaded_weights import LOADER_MODULE
 from yrnode.programs.vllm.spec.cache_breaker import has_own_keys, prepare_cache_plugin
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
@@ -21,36 +19,61 @@ MODULES = {
     EXECUTOR_MODULE: """
 class Executor:
     def __init__(self, vllm_config):
-        exec(vllm_config.loading)
+        exec(vllm_config.loading, vars(__import__("__main__")))
+    def add_lora(self, lora_request):
+        exec(lora_request.loading)
+""",
+    LOADER_MODULE: """
+import glob
+class DefaultModelLoader:
+    def _prepare_weights(self, model_name_or_path, subfolder):
+        return model_name_or_path, glob.glob(f"{model_name_or_path}/{subfolder}/*.safetensors"), True
 """,
     HASH_MODULE: """
 def init_none_hash(hash_fn):
     global NONE_HASH
     NONE_HASH = hash_fn("seed")
+def _gen_lora_extra_hash_keys(request):
+    return [request.lora_request.lora_name] if request.lora_request else []
 """,
     ENGINE_MODULE: f"""
 from {HASH_MODULE} import init_none_hash
 def start(executor_class, config):
-    executor_class(config)
+    executor = executor_class(config)
     init_none_hash(repr)
+    return executor
 """,
 }
 ENGINE = f"""
-import importlib.metadata, sys
-from types import SimpleNamespace as Of
+import dataclasses, importlib.metadata, os, sys
+from types import SimpleNamespace as Object
 import {ENGINE_MODULE} as core, {HASH_MODULE} as hashes
 for entry in importlib.metadata.entry_points(group="vllm.general_plugins"):
     entry.load()()
 from {EXECUTOR_MODULE} import Executor
-hf = Of()
-model = Of(model="model", hf_config_path=None, hf_config=hf, hf_text_config=hf, hf_overrides={{}}, dtype="bfloat16")
-model.quantization, model.max_model_len = None, 4096
-config = Of(model_config=model, cache_config=Of(cache_dtype="auto"), additional_config={{}}, speculative_config=None)
-model.use_mla, model.is_hybrid, config.parallel_config = True, False, Of(tensor_parallel_size=1)
-config.loading = ""
+from {LOADER_MODULE} import DefaultModelLoader
+def Of(**fields):
+    return dataclasses.make_dataclass("Config", fields)(**fields)
+hf = Object()
+model = Of(model="model", hf_config_path=None, hf_config=hf, hf_text_config=hf, hf_overrides={{}}, max_model_len=4096)
+model.use_mla, model.is_hybrid = True, False
+store = {{"backend": "mooncake"}}
+config = Of(
+    model_config=model,
+    cache_config=Of(cache_dtype="auto", gpu_memory_utilization=0.9),
+    parallel_config=Of(tensor_parallel_size=1, pipeline_parallel_size=1, data_parallel_rank=0),
+    scheduler_config=Of(disable_hybrid_kv_cache_manager=None),
+    kv_transfer_config=Of(kv_connector="AscendStoreConnector", kv_role="kv_both", kv_connector_extra_config=store),
+    additional_config={{}},
+    speculative_config=None,
+    lora_config=None,
+    instance_id=os.getpid(),
+)
+config.loading = serving = ""
 exec(sys.argv[1])
-core.start(Executor, config)
+executor = core.start(Executor, config)
 print(hashes.NONE_HASH)
+exec(serving)
 """
 VLLM_OWN_HASH = "'seed'"
 GROUP = {"model": "/models/sft/final", "kv_connector": STORE}
@@ -59,23 +82,20 @@ FILE = ClusterFile(
     nodes={"n0": {"address": "10.0.0.1"}, "n1": {"address": "10.0.0.2"}},
     groups={"a": {"ranks": {"n0": 1}, **GROUP}, "b": {"ranks": {"n1": 1}, **GROUP}},
 )
-WRITES = {"ascend_store": {"extra": {"consumer_is_to_put": True}}, "mooncake": {}}
-STAGES = {
-    "groups.a.role": "producer",
-    "groups.a.kv_connector.mooncake": {},
-    "groups.b.role": "consumer",
-    "groups.b.kv_connector": WRITES,
-    "groups.b.tensor_parallel": 4,
-    "groups.a.args.speculative-config": {"method": "mtp", "num_speculative_tokens": 1},
-    "groups.a.args.additional-config": {"enable_dsa_cp": True},
-    "groups.b.args.speculative-config": {"method": "mtp", "num_speculative_tokens": 3},
-    "groups.a.peer": "b",
-    "groups.b.peer": "a",
-}
-
-
 MORE_WORKERS = "config.parallel_config.tensor_parallel_size = 4"
-PIPELINE = {"groups.a.args.pipeline-parallel-size": 2}
+PIPELINE = "config.parallel_config.pipeline_parallel_size = 2"
+DECODE = "config.kv_transfer_config.kv_role = 'kv_consumer'"
+MTP = "config.speculative_config = Of(draft_model_config=model, num_speculative_tokens=1)"
+MORE_TOKENS = "config.speculative_config.num_speculative_tokens = 3"
+DRAFT = "config.speculative_config = Of(draft_model_config=Of(model='draft', use_mla=False))"
+LONG_ROPE = "hf.rope_parameters = {'rope_type': 'longrope'}"
+LOADS_ENCODER = "DefaultModelLoader()._prepare_weights('model', 'encoder')"
+ENCODER = f"config.loading = {LOADS_ENCODER!r}"
+NESTED = """
+inner = [{"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": store}, {"kv_connector": "Other"}]
+config.kv_transfer_config.kv_connector = "MultiConnector"
+config.kv_transfer_config.kv_connector_extra_config = {"connectors": inner}
+"""
 
 
 def write_file(path, text="other"):
@@ -87,13 +107,13 @@ def start_engine(create_host, tmp_path):
     """Return the first hash, and whether the daemon misses the rank's own keys. Each start has new files."""
     numbers = itertools.count()
 
-    def start(code="", changes=None):
+    def start(code=""):
         directory = tmp_path / str(next(numbers))
-        spec = by_name(create_host(str(FILE.changed(changes or {})), "n0"))["rank/a/0"]
+        spec = by_name(create_host(str(FILE), "n0"))["rank/a/0"]
         settings = {**spec.cache_plugin, "directory": str(directory)}
         spec = replace(spec, working_dir=directory, env={"PYTHONPATH": str(directory)}, cache_plugin=settings)
         files = {name.replace(".", "/") + ".py": text for name, text in MODULES.items()}
-        weights = {f"{name}/model.safetensors": "1" for name in ("model", "draft", "adapter")}
+        weights = {f"{name}/model.safetensors": "1" for name in ("model", "model/encoder", "draft", "adapter")}
         write_package_files(directory, files | weights)
         words = [sys.executable, "-S", "-c", ENGINE, code]
         output = subprocess.check_output(words, env=prepare_cache_plugin(spec), cwd=directory, timeout=scale(60))
@@ -102,79 +122,99 @@ def start_engine(create_host, tmp_path):
     return start
 
 
+def test_an_engine_without_a_store_keeps_the_keys_of_vllm(start_engine):
+    for code in ("config.kv_transfer_config = None", "config.kv_transfer_config.kv_connector = 'NixlConnector'"):
+        assert start_engine(code) == (VLLM_OWN_HASH, True)
+
+
 @pytest.mark.parametrize(
-    ("code", "changes"),
+    ("common", "difference"),
     [
-        ("", {"datasystem.breaker.enabled": False}),
-        ("model.max_model_len = 8192", {"groups.a.args.max-model-len": 8192}),
-        ("config.additional_config = {'enable_kv_nz': False, 'enable_cpu_binding': True}", {}),
-        ("config.speculative_config = Of(draft_model_config=model)", {}),
-        (MORE_WORKERS, {}),
-        (f"config.speculative_config = Of(draft_model_config=model)\n{MORE_WORKERS}", {}),
-        ("config.loading = 'vllm_config.model_config.dtype = None'", {}),
+        ("", ""),
+        ("", "model.max_model_len = 8192"),
+        ("", "model.model = 'model/'"),
+        ("", "config.cache_config.gpu_memory_utilization = 0.5; config.parallel_config.data_parallel_rank = 3"),
+        ("", "config.additional_config = {'enable_cpu_binding': True, 'enable_dsa_cp': True}"),
+        ("", "os.environ.update(VLLM_LOGGING_LEVEL='DEBUG', VLLM_ASCEND_ENABLE_MLAPO='1')"),
+        ("os.environ['VLLM_PLUGINS'] = 'ascend'", "os.environ['VLLM_PLUGINS'] += ',yrnode_cache'"),
+        ("", "store.update(load_async=True, lookup_rpc_port='7')"),
+        ("", NESTED),
+        ("", MORE_WORKERS),
+        (MTP, f"{MORE_WORKERS}; {MORE_TOKENS}; {DECODE}"),
+        (PIPELINE, f"{DECODE}; store['prefill_pp_size'] = 2; config.parallel_config.pipeline_parallel_size = 1"),
+        ("model.hf_overrides = lambda config: config", ""),
+        ("", "config.loading = 'model.hf_overrides = None'"),
+        ("", "config.lora_config = Of(max_loras=2)"),
+        ("", write_file("model/encoder/model.safetensors")),
+        (ENCODER, ""),
     ],
 )
-def test_equal_engines_share_their_keys(start_engine, code, changes):
-    first_hash, is_missed = start_engine()
+def test_equal_engines_share_their_keys(start_engine, common, difference):
+    first_hash, is_missed = start_engine(common)
     assert (first_hash != VLLM_OWN_HASH, is_missed) == (True, False)
-    assert start_engine(code, changes) == (first_hash, False)
-
-
-DRAFT = "config.speculative_config = Of(draft_model_config=Of(model='draft', use_mla=False))"
-LONG_ROPE = "hf.rope_parameters = {'rope_type': 'longrope'}"
+    assert start_engine(f"{common}\n{difference}") == (first_hash, False)
 
 
 @pytest.mark.parametrize(
-    ("common", "cause", "changes"),
+    ("common", "cause"),
     [
-        ("", write_file("model/model.safetensors"), {}),
-        ("", write_file("model/config.json"), {}),
-        ("model.hf_config_path = 'draft'", write_file("draft/config.json"), {}),
-        (DRAFT, write_file("draft/model.safetensors"), {}),
-        ("", write_file("adapter/model.safetensors"), {"groups.a.args.lora-modules": ["sql=adapter"]}),
-        ("", "model.hf_overrides = {'rope_theta': 1}", {}),
-        ("", "model.dtype = 'float16'", {}),
-        ("", "model.quantization = 'ascend'", {}),
-        ("", "config.cache_config.cache_dtype = 'int8'", {}),
-        ("", "config.additional_config = {'enable_kv_nz': True}", {}),
-        ("model.model = 'org/name'", "hf._commit_hash = 'abc'", {}),
-        ("model.use_mla = False", MORE_WORKERS, {}),
-        ("model.is_hybrid = True", MORE_WORKERS, {}),
-        (DRAFT, MORE_WORKERS, {}),
-        (LONG_ROPE, "model.max_model_len = 8192", {}),
-        ("", "importlib.metadata.version = lambda name: '0.99'", {}),
+        ("", write_file("model/model.safetensors")),
+        ("", write_file("model/config.json")),
+        (ENCODER, write_file("model/encoder/model.safetensors")),
+        (ENCODER, write_file("model/encoder/config.json")),
+        ("model.hf_config_path = 'draft'", write_file("draft/config.json")),
+        (DRAFT, write_file("draft/model.safetensors")),
+        ("", "model.model = 'draft'"),
+        ("", "model.hf_overrides = {'rope_theta': 1}"),
+        ("", "config.cache_config.cache_dtype = 'int8'"),
+        ("config.cache_config = Of(of_a_later_release=1)", "config.cache_config.of_a_later_release = 2"),
+        ("", "config.additional_config = {'of_a_later_release': True}"),
+        (NESTED, "store['of_a_later_release'] = 1"),
+        ("", "os.environ['VLLM_MLA_DISABLE'] = '1'"),
+        ("", "os.environ['VLLM_ASCEND_OF_A_LATER_RELEASE'] = '1'"),
+        ("", "config.scheduler_config.disable_hybrid_kv_cache_manager = True"),
+        ("", "config.parallel_config.decode_context_parallel_size = 2"),
+        ("", PIPELINE),
+        (PIPELINE, "os.environ['VLLM_PP_LAYER_PARTITION'] = '1,3'"),
+        ("model.model = 'org/name'", "hf._commit_hash = 'abc'"),
+        ("model.use_mla = False", MORE_WORKERS),
+        ("model.is_hybrid = True", MORE_WORKERS),
+        (f"model.is_hybrid = True; {MTP}", MORE_TOKENS),
+        (DRAFT, MORE_WORKERS),
+        (LONG_ROPE, "model.max_model_len = 8192"),
+        ("", "importlib.metadata.version = lambda name: '0.99'"),
     ],
 )
-def test_what_only_the_engine_sees_separates_its_keys(start_engine, common, cause, changes):
-    assert start_engine(common, changes)[0] != start_engine(f"{common}\n{cause}", changes)[0]
+def test_what_changes_the_blocks_separates_the_keys(start_engine, common, cause):
+    assert start_engine(common) == start_engine(common) != start_engine(f"{common}\n{cause}")
 
 
-def test_the_settings_of_the_cluster_file_separate_the_keys(start_engine):
-    assert start_engine()[0] != start_engine(changes={"groups.a.model": "/models/dpo/final"})[0]
+def test_each_adapter_has_the_keys_of_the_files_that_were_loaded(start_engine):
+    overwrite = write_file("adapter/model.safetensors")
+    load = "executor.add_lora(adapter)"
+
+    def list_keys(*steps):
+        report = "print(hashes._gen_lora_extra_hash_keys(Object(lora_request=adapter)))"
+        code = f"""
+config.lora_config = Of(lora_dtype="auto")
+adapter = Object(lora_name="sql", lora_int_id=1, lora_path="adapter", loading="")
+serving = {"; ".join((*steps, report))!r}
+"""
+        return start_engine(code)[0]
+
+    original = list_keys(load)
+    assert original == list_keys() == list_keys(load, overwrite)
+    assert original != list_keys(overwrite, load) == list_keys(load, overwrite, load)
+    torn = list_keys(f"adapter.loading = {overwrite!r}", load)
+    assert torn not in (original, list_keys(overwrite, load))
+    assert list_keys("adapter = None").endswith("\n[]")
 
 
-@pytest.mark.parametrize("has_workers", [True, False])
-def test_the_file_of_vllm_counts_as_it_is_at_the_start(create_host, tmp_path, has_workers):
-    path = tmp_path / "vllm.yaml"
-    store = {"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": "yuanrong"}}
-    path.write_text(json.dumps({"kv-transfer-config": store}))
-    changes = {f"groups.{name}.kv_connector": {} for name in "ab"} | {"groups.a.args.config": str(path)}
-    file = FILE.changed(changes if has_workers else changes | {"datasystem": False})
-    spec = replace(by_name(create_host(str(file), "n0"))["rank/a/0"], working_dir=tmp_path)
-
-    def read_digests(flags):
-        path.write_text(json.dumps({"kv-transfer-config": store, **flags}))
-        prepare_cache_plugin(spec)
-        settings = json.loads(next(tmp_path.rglob(SETTINGS_FILE)).read_text())
-        return settings["block_digest"], settings["file_digest"]
-
-    assert all(read_digests({}))
-    assert read_digests({}) == read_digests({"max-num-seqs": 8}) != read_digests({"mamba-cache-dtype": "float32"})
-
-
-def test_an_engine_whose_weights_change_while_it_loads_them_shares_with_none(start_engine):
-    change = write_file("model/model.safetensors")
-    codes = ("", change, f"config.loading = {change!r}", f"config.loading = {change!r}")
+@pytest.mark.parametrize("file", ["model/model.safetensors", "model/encoder/model.safetensors"])
+def test_an_engine_whose_weights_change_while_it_loads_them_shares_with_none(start_engine, file):
+    change = write_file(file)
+    meanwhile = f"config.loading = {f'{LOADS_ENCODER}; {change}'!r}"
+    codes = (ENCODER, f"{ENCODER}; {change}", meanwhile, meanwhile)
     assert len({start_engine(code)[0] for code in codes}) == len(codes)
 
 
@@ -192,71 +232,12 @@ plugin.hash_model = hash_model
 
 
 @pytest.mark.parametrize(
-    "code",
-    ["del model.dtype", "core.start = lambda e, c: (e(c), hashes.init_none_hash(repr))\ndel core.init_none_hash"],
+    "code", ["del model.use_mla", "config.lora_config = Of(); del hashes._gen_lora_extra_hash_keys"]
 )
-def test_an_unknown_vllm_starts_with_its_own_keys_and_the_daemon_sees_that(start_engine, code):
+def test_an_engine_that_cannot_be_identified_shares_with_none(start_engine, code):
+    assert len({VLLM_OWN_HASH, *(start_engine(each)[0] for each in ("", code, code))}) == 4
+
+
+def test_an_unknown_vllm_starts_with_its_own_keys_and_the_daemon_sees_that(start_engine):
+    code = "core.start = lambda e, c: (e(c), hashes.init_none_hash(repr))\ndel core.init_none_hash"
     assert start_engine(code) == (VLLM_OWN_HASH, True)
-
-
-@pytest.fixture
-def list_digests(create_host):
-    def find(changes, caller_of_b=None):
-        text = str(FILE.changed(changes))
-        hosts = (create_host(text, "n0"), create_host(text, "n1", CALLER | (caller_of_b or {})))
-        ranks = (spec for host in hosts for spec in by_name(host).values() if spec.kind == "rank")
-        return [rank.cache_plugin["block_digest"] for rank in ranks]
-
-    return find
-
-
-@pytest.mark.parametrize(
-    ("changes", "are_equal"),
-    [
-        ({}, True),
-        ({"groups.b.args": {"max-num-seqs": 8, "served-model-name": "x", "dtype": "auto"}}, True),
-        ({"groups.b.model": "/models/sft/final/"}, True),
-        ({"groups.b.kv_connector.ascend_store.extra.load_async": True}, True),
-        ({"groups.b.model": "/models/dpo/final"}, False),
-        ({"groups.b.args.hf-overrides": {"rope_theta": 1}}, False),
-        ({"groups.b.args.flag-of-a-later-release": 1}, False),
-        ({"groups.b.tensor_parallel": 2}, False),
-        ({"groups.b.env.VLLM_MLA_DISABLE": "1"}, False),
-        ({"groups.b.nodes.n1.args.kv-cache-dtype": "int8"}, False),
-        ({"groups.b.args": {"dtype": "bfloat16", "model-loader-extra-config": {"num_threads": 16}}}, True),
-        (STAGES, True),
-        (STAGES | {"groups.b.args.attention-config": {"indexer_kv_dtype": "int8"}}, False),
-        (STAGES | {"groups.b.args.decode-context-parallel-size": 2}, False),
-        (STAGES | {"groups.b.env.VLLM_MLA_DISABLE": "1"}, False),
-        (STAGES | PIPELINE, False),
-        (STAGES | PIPELINE | {"groups.b.kv_connector.ascend_store.extra.prefill_pp_size": 2}, True),
-        (STAGES | {"groups.b.args.kv-cache-dtype": "int8"}, False),
-        (STAGES | {"groups.a.args.hf-overrides": {"rope_theta": 1}}, False),
-        (STAGES | {"groups.b.model": "/models/dpo/final"}, False),
-    ],
-)
-def test_which_ranks_have_the_same_settings(list_digests, changes, are_equal):
-    first, second = list_digests(changes)
-    assert first
-    assert (first == second) is are_equal
-
-
-def test_the_ranks_of_one_group_may_differ(list_digests):
-    changes = {"groups.a.ranks.n1": 1, "groups.b.port": 7300, "groups.b.devices.n1": [5]}
-    first, second, _ = list_digests(changes)
-    assert first == second
-    first, second, _ = list_digests(changes | {"groups.a.nodes.n1.args.kv-cache-dtype": "int8"})
-    assert first != second
-
-
-@pytest.mark.parametrize(("variable", "are_equal"), [("VLLM_MLA_DISABLE", False), ("VLLM_LOGGING_LEVEL", True)])
-def test_the_variables_of_an_image_count(list_digests, variable, are_equal):
-    first, second = list_digests({}, {variable: "1", PASSED_NAMES_VARIABLE: variable})
-    assert (first == second) is are_equal
-
-
-def test_a_decode_rank_that_does_not_use_its_store_keeps_the_keys_of_vllm(list_digests):
-    assert [bool(each) for each in list_digests(STAGES | {"groups.b.kv_connector": STORE | {"mooncake": {}}})] == [
-        True,
-        False,
-    ]

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from yrnode.injected.cache_plugin import bridge, key_space
+from yrnode.injected.cache_plugin import bridge, key_space, loaded_weights
 from yrnode.injected.cache_plugin.async_loads import AsyncLoadGuard
 from yrnode.injected.cache_plugin.connector_guard import BreakerGuard, ConnectorGuard
 from yrnode.injected.cache_plugin.copy_progress import PROGRESS_PREFIX, CopyProgress, ProgressSlot
@@ -32,6 +32,7 @@ def register() -> None:
     patch_when_imported(bridge.SDK_MODULE, bridge.bridge_client)
     patch_when_imported(BACKEND_MODULE, bridge.bridge_backend)
     patch_when_imported(key_space.EXECUTOR_MODULE, key_space.patch_executor)
+    patch_when_imported(loaded_weights.LOADER_MODULE, loaded_weights.patch_loader)
     for store in STORES:
         patch_when_imported(store.module, functools.partial(_patch_connector, store))
     patch_when_imported(SCHEDULER_MODULE, _patch_scheduler)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,12 +19,6 @@ class Settings:
     copy_timeout_s: float
     batch_bytes: int
     directory: str
-    block_digest: str = ""
-    """The digest of the settings that determine the rank's KV blocks. Empty if it neither loads nor saves any."""
-    file_digest: str = ""
-    """The digest of such settings in vLLM's own configuration file, as that is at the rank's start."""
-    adapters: Sequence[str] = ()
-    """The paths of the rank's LoRA adapters."""
 
 
 def read_settings() -> Settings:

@@ -66,7 +66,7 @@ def run_rank(
         os._exit(0)
 
     def check(config: Any) -> NoReturn:
-        result.update(notes=checks.resolve_classes(config), passed=1)
+        result.update(notes=checks.resolve_classes(config), blocks=checks.describe_blocks(config), passed=1)
         if options.level == 2:
             if worker:
                 start_datasystem(worker)

@@ -13,12 +13,12 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import LEASE_KEY, ConnectorKind, describe_lease, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.injected.cache_plugin import block_settings
 from yrnode.injected.cache_plugin.settings import PLUGIN
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.layout import STORE_BACKEND, BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.base.spec.environment import expand_variables
-from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 
 STORE = "ascend_store"
@@ -43,16 +43,7 @@ def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
     It is empty if no rank reads or writes any. Nodes with equal settings count once, so their number is harmless.
     """
     servers = (server for server in layout.list_distinct_servers(group) if _may_use_store(cluster, group, server))
-    return _merge_nodes([_select_settings(cluster, group, server, {}) for server in servers])
-
-
-def compute_rank_format(cluster: Cluster, server: layout.Server, inherited: Mapping[str, str]) -> BlockFormat:
-    """Return the settings of one rank. `inherited`: its node's environment."""
-    return _merge_nodes([_select_settings(cluster, cluster.groups[server.group], server, inherited)])
-
-
-def compute_flag_format(flags: Mapping[str, Any]) -> BlockFormat:
-    return _merge_nodes([_select_flags(flags)])
+    return _merge_nodes([_select_settings(cluster, group, server) for server in servers])
 
 
 def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
@@ -67,7 +58,7 @@ def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
         lease = describe_lease(list_connectors(transfer))
         own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names, LEASE_KEY: lease}
         own |= _select_group_keys(group)
-        nodes.append(own | _select_flags(flags) | _select_variables(cluster, group, server, {}))
+        nodes.append(own | _select_flags(flags) | _select_variables(cluster, group, server))
     return _merge_nodes(nodes)
 
 
@@ -123,14 +114,12 @@ def _read_flags(group: Group, server: layout.Server) -> tuple[dict[str, Any], An
     return flags, flags.get(KV_TRANSFER_KEY) or build_transfer_config(group, None, 0)
 
 
-def _select_settings(
-    cluster: Cluster, group: Group, server: layout.Server, inherited: Mapping[str, str]
-) -> dict[str, str]:
+def _select_settings(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
     flags, transfer = _read_flags(group, server)
     settings = _select_group_keys(group) | _select_flags(flags)
     for store in _list_store_settings(transfer):
         settings.update(_list_harmful_values(STORE, store))
-    return settings | _select_variables(cluster, group, server, inherited)
+    return settings | _select_variables(cluster, group, server)
 
 
 def _select_group_keys(group: Group) -> dict[str, str]:
@@ -172,18 +161,11 @@ def _list_harmful_values(flag: str, value: Any) -> Iterator[tuple[str, str]]:
         yield flag, json.dumps(value)
 
 
-def _select_variables(
-    cluster: Cluster, group: Group, server: layout.Server, inherited: Mapping[str, str]
-) -> dict[str, str]:
+def _select_variables(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
     env = merge_rank_env(cluster, group, server.node, server.first_rank)
-    env = expand_variables(env, {**inherited, HASH_SEED_VARIABLE: str(group.hash_seed)})
+    env = expand_variables(env, {HASH_SEED_VARIABLE: str(group.hash_seed)})
     if plugins := env.get("VLLM_PLUGINS"):
         # yrnode's own plug-in does not change the content of blocks.
         env["VLLM_PLUGINS"] = ",".join(name for name in plugins.split(",") if name != PLUGIN)
-    return {name: value for name, value in env.items() if _is_harmful_variable(name) and name not in group.unset}
-
-
-def _is_harmful_variable(name: str) -> bool:
-    if name.startswith(block_settings.ASCEND_PREFIX):
-        return name not in block_settings.HARMLESS_ASCEND_VARIABLES
-    return name in block_settings.HARMFUL_VARIABLES
+    harmful = filter(block_settings.is_harmful_variable, env)
+    return {name: env[name] for name in harmful if name not in group.unset}

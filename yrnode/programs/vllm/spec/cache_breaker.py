@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,6 @@ from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCou
 from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
-from yrnode.programs.vllm.spec.key_format import hash_file_settings
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
@@ -25,9 +24,7 @@ _FOLDER = "cache-plugin"
 _MAX_STATE_BYTES = 1 << 20
 
 
-def add_cache_plugin(
-    spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path, block_digest: str, adapters: Iterable[str]
-) -> ComponentSpec:
+def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path) -> ComponentSpec:
     if FAKE_MODULE in spec.program:
         return spec
     settings = Settings(
@@ -36,8 +33,6 @@ def add_cache_plugin(
         copy_timeout_s=breaker.copy_timeout,
         batch_bytes=breaker.batch_size,
         directory=str(run_dir),
-        block_digest=block_digest,
-        adapters=tuple(adapters),
     )
     return replace(spec, cache_plugin=asdict(settings))
 
@@ -52,7 +47,7 @@ def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
     if not spec.cache_plugin:
         return {}
     directory = spec.working_dir / _FOLDER
-    files = build_plugin_files({**spec.cache_plugin, "file_digest": hash_file_settings(spec.argv)})
+    files = build_plugin_files(spec.cache_plugin)
     with use_rights_of(spec.account):
         write_package_files(directory, files)
     return choose_cache_variables(spec)

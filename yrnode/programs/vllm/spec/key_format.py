@@ -1,4 +1,4 @@
-"""Select the settings that the keys of a rank's blocks identify (`cache_plugin/key_space.py`).
+"""Select the settings of the cluster file in which two groups must agree to share blocks.
 
 They are those of `block_format.py`. But a decode rank stores its blocks for prefill, so it takes from prefill the
 settings in which the two roles differ by design.
@@ -6,16 +6,11 @@ settings in which the two roles differ by design.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
-from yrnode.config import layout
-from yrnode.config.arguments import parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.peers import list_peers
-from yrnode.config.vllm_arguments import parse_command_line
-from yrnode.model.layout import STORE_BACKEND, BlockFormat, hash_block_format
-from yrnode.programs.vllm.spec import block_format, block_settings
-from yrnode.programs.vllm.spec.config_file import find_file_args
+from yrnode.injected.cache_plugin import block_settings
+from yrnode.model.layout import STORE_BACKEND, BlockFormat
+from yrnode.programs.vllm.spec import block_format
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, is_prefill_group
 
 
@@ -28,27 +23,6 @@ def compute_key_format(cluster: Cluster, name: str, blocks: BlockFormat) -> Bloc
     own = {setting: values for setting, values in blocks.items() if setting not in borrowed}
     own["model"] = frozenset(model.rstrip("/") for model in blocks["model"])
     return own | {setting: values for setting, values in prefill.items() if setting in borrowed}
-
-
-def hash_rank_settings(cluster: Cluster, server: layout.Server, inherited: Mapping[str, str]) -> str:
-    """Return a digest of the rank's settings for the keys of its blocks.
-
-    `inherited`: the node's environment, before the variables of the cluster file.
-    """
-    blocks = block_format.compute_rank_format(cluster, server, inherited)
-    return _hash_settings(compute_key_format(cluster, server.group, blocks))
-
-
-def hash_file_settings(argv: Sequence[str]) -> str:
-    """Return a digest of the settings that vLLM's own configuration file has now. Blocks."""
-    flags = parse_flags(find_file_args(parse_command_line(argv)) or {})
-    return _hash_settings(block_format.compute_flag_format(flags))
-
-
-def _hash_settings(settings: BlockFormat) -> str:
-    return hash_block_format(
-        {name: each for name, each in settings.items() if name not in block_settings.NOT_IN_KEYS}
-    )
 
 
 def _find_prefill_format(cluster: Cluster, name: str) -> BlockFormat:

@@ -16,10 +16,8 @@ from yrnode.config.connector_kinds import describe_unknown
 from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
-from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import Server, is_encoder_group
 from yrnode.config.peers import find_peer
-from yrnode.config.served_models import collect_adapters
 from yrnode.config.start_timeouts import compute_group_timeout
 from yrnode.config.vllm_arguments import parse_number
 from yrnode.config.yaml import format_key_path
@@ -53,10 +51,8 @@ from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors, rust_frontend
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.api_key import move_api_key
-from yrnode.programs.vllm.spec.block_format import has_blocks_in_store
 from yrnode.programs.vllm.spec.cache_breaker import add_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_datasystem, uses_external_cache
-from yrnode.programs.vllm.spec.key_format import hash_rank_settings
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
@@ -143,9 +139,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     if layout.resumes_streams(cluster, server.group) and not rust_frontend.replaces_middleware(cluster, server, env):
         spec = add_resumption(spec, group.model, args, run_dir)
     if uses_datasystem(format_arguments(args)):
-        has_blocks = has_blocks_in_store(parse_flags(args).get(KV_TRANSFER_KEY))
-        digest = hash_rank_settings(cluster, server, host.engine_env) if has_blocks else ""
-        spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir, digest, collect_adapters(args).values())
+        spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
 
 

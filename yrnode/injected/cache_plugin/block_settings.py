@@ -5,6 +5,7 @@ IDs, LoRA name and media. Its value is the raw memory of all layers. So a settin
 the layout of that memory, or by more than rounding the numbers in it.
 
 An unknown setting counts as harmful, so one of a later release costs at most the content of the cache.
+The engine applies these lists to its own configuration, and the daemon to the cluster file.
 """
 
 from __future__ import annotations
@@ -135,9 +136,37 @@ ROLE_SETTINGS = _list_names(
 """Prefill and decode may differ in them, and still share blocks. The engine knows whether the number of its workers
 changes a block."""
 PIPELINE_SETTINGS = _list_names("pipeline-parallel-size VLLM_PP_LAYER_PARTITION")
-NOT_IN_KEYS = _list_names(
-    # The engine adds the values that it has resolved, which are the same for `auto` and its result.
-    "dtype quantization",
-    # They change no block. In `HARMLESS_KEYS`, they would change the digests that running clusters have stored.
+
+FURTHER_HARMLESS_KEYS = _list_names(
     "model-loader-extra-config.num_threads model-loader-extra-config.enable_multithread_load",
+) | _list_names(
+    # They choose the store, or the keys within it, or they only schedule its copies.
+    """backend cache_prefix use_layerwise discard_partial_chunks prefill_pp_size prefill_pp_layer_partition
+    prefill_tp_size decode_tp_size coalesce_prefix_reads layerwise_num_shared_buffers parallel_prefix_group_lookup
+    qos_priority shared_pool_prefetch store_lease_ttl_ms use_scheduler_lookup""",
+    prefix="ascend_store.",
 )
+"""Further harmless keys of JSON values. In `HARMLESS_KEYS`, they would change the digests in stored records."""
+FIELDS_NOT_IN_KEYS = _list_names(
+    # The engine reads the few settings in them that matter.
+    "parallel_config scheduler_config kv_transfer_config lora_config",
+    "target_model_config target_parallel_config draft_parallel_config draft_tensor_parallel_size",
+    # The fields of harmless flags that have another name.
+    """observability_config offload_config device_config ec_events_config ec_manager_config weight_transfer_config
+    aux_output_config watermark_config limit_per_prompt allow_missing_mm_embeddings spec_target_max_model_len
+    enable_stochastic_rounding stochastic_rounding_philox_rounds""",
+    # vLLM derives them from harmless flags, or from the machine.
+    """instance_id user_specified_block_size num_gpu_blocks num_cpu_blocks kv_cache_size_tokens
+    kv_cache_max_concurrency cpu_kvcache_space_bytes enable_extensible_kv_cache dp_shared_memory sleep_mode_backend
+    sparse_mla_prefill_workspace_factor num_speculative_tokens_per_batch_size""",
+)
+"""The fields of vLLM's configuration that the keys leave out, apart from those with a harmless flag's name."""
+CONTEXT_PARALLEL_FIELDS = _list_names(
+    "prefill_context_parallel_size decode_context_parallel_size cp_kv_cache_interleave_size"
+)
+
+
+def is_harmful_variable(name: str) -> bool:
+    if name.startswith(ASCEND_PREFIX):
+        return name not in HARMLESS_ASCEND_VARIABLES
+    return name in HARMFUL_VARIABLES
