@@ -73,8 +73,8 @@ class Node:
     def record_features(self, name, _, features):
         self.components[name] = replace(self.components[name], features=features)
 
-    def record_cache_plugin(self, name, _, report, key_defect):
-        self.components[name] = replace(self.components[name], breaker=report, key_defect=key_defect)
+    def record_plugins(self, name, _, report, missing):
+        self.components[name] = replace(self.components[name], breaker=report, missing_protections=missing)
 
     def create_snapshot(self, now):
         worker = view("worker", checks={"acts": FAILING} if self.fault == "worker" else {})
@@ -82,9 +82,12 @@ class Node:
         return replace(found, cluster=replace(found.cluster, nodes={})) if self.fault == "peer" else found
 
 
+EXTRA = "kv_connector_extra_config"
+
+
 def build_rank(log_file, is_decode):
     connector = "MooncakeConnectorV1" if is_decode else "AscendStoreConnector"
-    argv = "vllm", "--kv-transfer-config", json.dumps({"kv_connector": connector})
+    argv = "vllm", "--kv-transfer-config", json.dumps({"kv_connector": connector, EXTRA: {"backend": "yuanrong"}})
     canary = CheckSpec("canary", period_s=1, timeout_s=1, params={"is_decode": is_decode})
     return view(RANK, spec=replace(spec(RANK), argv=argv, log_file=log_file, checks=(canary,)))
 
@@ -143,7 +146,7 @@ async def test_when_errors_are_a_problem(name, tmp_path, monkeypatch):
 
 def watch_breaker(rank, monkeypatch, read_report, *, is_adopted=False):
     node = Node()
-    rank = replace(rank, spec=replace(rank.spec, cache_plugin={"enabled": True}))
+    rank = replace(rank, spec=replace(rank.spec, cache_plugin={"enabled": True, "directory": "/nowhere"}))
     monkeypatch.setattr(feature_watch, "time", SimpleNamespace(monotonic=lambda: node.now))
     monkeypatch.setattr(feature_watch, "read_breaker_report", lambda _: read_report(node.now))
     node.components = {RANK: rank} if is_adopted else {}

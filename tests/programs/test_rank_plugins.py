@@ -78,6 +78,7 @@ def test_render_shows_both_plugins_and_the_middleware(create_host):
 def test_the_environment_of_a_running_rank_shows_its_check_of_transfers(create_host, has_package, plugins, expected):
     spec = by_name(create_host(write_file()))[RANK]
     env = (choose_plugin_variables(spec) if has_package else {}) | ({"VLLM_PLUGINS": plugins} if plugins else {})
+    env["YRNODE_INSTANCE"] = "1"
     with subprocess.Popen(
         ["/bin/sh", "-c", "echo; read x"], env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:

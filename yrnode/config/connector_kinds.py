@@ -22,6 +22,8 @@ class ConnectorKind(Enum):
 
 CPU_STORE = "CpuStoreConnector"
 """The connector of the demo with a real model."""
+_GUARDED_STORES = ("AscendStoreConnector", "MooncakeConnectorStoreV1", CPU_STORE)
+"""The second is an earlier name of the first."""
 _NAMES = {
     ConnectorKind.HANDSHAKE: """
         MooncakeConnectorV1 MooncakeConnectorV2 MooncakePullConnector MooncakeSFACompatibleConnector
@@ -29,7 +31,7 @@ _NAMES = {
     ConnectorKind.TRANSFER: """
         MooncakeConnector MooncakeLayerwiseConnector MooncakePushConnector SfaRemoteD2HConnector
         NixlPushConnector P2pNcclConnector MoRIIOConnector""",
-    ConnectorKind.STORE: f"AscendStoreConnector MooncakeConnectorStoreV1 MooncakeStoreConnector {CPU_STORE}",
+    ConnectorKind.STORE: " ".join((*_GUARDED_STORES, "MooncakeStoreConnector")),
     ConnectorKind.OFFLOAD: """
         OffloadingConnector AscendOffloadingConnector SimpleCPUOffloadConnector RecomputeCPUOffloadConnector
         PreemptOffloadConnector HiSparseConnector LayerwisePoolConnector UCMConnector UCMConnectorV1
@@ -89,6 +91,11 @@ class Connector:
     @property
     def uses_datasystem(self) -> bool:
         return str(self.extra.get("backend")).lower() == "yuanrong"
+
+    @property
+    def is_guarded(self) -> bool:
+        """Whether it is a store that the cache plug-in knows."""
+        return self.name in _GUARDED_STORES
 
     @property
     def reads_cache(self) -> bool:

@@ -105,6 +105,7 @@ class Reason(OpenEnum):
     REJECTING_REPLICA = "rejecting-replica"  # it rejects requests that a replica with equal settings accepts
     NO_RELAY = "no-relay"  # a router still runs without the relay, as yrnode 0.6.0 has stored it
     REFUSED_SETTINGS = "refused-settings"  # a file that has served has settings that a first start would refuse
+    UNPROTECTED = "unprotected"  # a running rank lacks a plug-in's protection against wrong responses
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

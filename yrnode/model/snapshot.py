@@ -23,6 +23,7 @@ from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.notification import NotifyStatus
 from yrnode.model.npu import NpuReading
+from yrnode.model.protection import MissingProtections
 from yrnode.model.rank_start import RankStart
 from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RestartSettings, RevisionView
@@ -105,8 +106,7 @@ class ComponentView:
     features: Mapping[Feature, FeatureEvidence] = field(default_factory=dict)
     breaker: BreakerReport | None = None
     """The report of a rank that has or should have a circuit breaker. If it has none, the report has a defect."""
-    key_defect: str = ""
-    """Why the keys of a rank with the cache plug-in do not identify its model, with the remedy."""
+    missing_protections: MissingProtections | None = None
     last_failure: Failure | None = None
     failure_count: int = 0
     restart_count: int = 0

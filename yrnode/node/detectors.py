@@ -10,8 +10,8 @@ from pathlib import PurePath
 
 from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures, detect_missing_breakers
 from yrnode.explain.incidents.failing_features import detect_failing_features
-from yrnode.explain.incidents.key_collisions import detect_key_collisions
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
+from yrnode.explain.incidents.unprotected_groups import detect_unprotected_groups
 from yrnode.explain.incidents.unreachable_ranks import detect_unreachable_ranks
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ROUTER
@@ -105,7 +105,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "features": detect_failing_features,
     "circuit breakers": detect_missing_breakers,
     "cache loads": detect_hidden_failures,
-    "block keys": detect_key_collisions,
+    "protections": detect_unprotected_groups,
 }
 
 

@@ -19,6 +19,7 @@ from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.protection import MissingProtections
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, MountOutage, NodeAbsence, NodeView
@@ -124,12 +125,14 @@ class NodeState(NodeView):
         if view is not None and view.instance == instance and not features.items() <= view.features.items():
             self._set(replace(view, features={**view.features, **features}))
 
-    def record_cache_plugin(self, name: str, instance: str, breaker: BreakerReport | None, key_defect: str) -> None:
+    def record_plugins(
+        self, name: str, instance: str, breaker: BreakerReport | None, missing: MissingProtections | None
+    ) -> None:
         view = self.components.get(name)
         if view is None or view.instance != instance:
             return
-        if (view.breaker, view.key_defect) != (breaker, key_defect):
-            self._set(replace(view, breaker=breaker, key_defect=key_defect))
+        if (view.breaker, view.missing_protections) != (breaker, missing):
+            self._set(replace(view, breaker=breaker, missing_protections=missing))
 
     def reset_checks(self, name: str) -> None:
         """Reset the checks' histories, so that failures during the start do not count afterwards."""

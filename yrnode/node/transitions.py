@@ -45,7 +45,9 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
             view = replace(view, restart_request=None, fault_injected=False, ready_at=None, start_duration_s=None)
             restart_count = view.restart_count + bool(view.generation)
             checks = create_check_histories(view.spec)
-            return replace(view, restart_count=restart_count, checks=checks, features={}, breaker=None, key_defect="")
+            return replace(
+                view, restart_count=restart_count, checks=checks, features={}, breaker=None, missing_protections=None
+            )
         case ComponentOperation.MARK_READY:
             return replace(view, ready_at=now, start_duration_s=now - before.since)
         case ComponentOperation.MARK_RECOVERED:

@@ -485,8 +485,18 @@ ADVICE = {
         "give the groups keys of their own, because responses can be wrong until then; nothing restarts for this",
         "需要处理：请让各组使用各自的缓存键，否则响应可能出错；yrnode 不会因此重启任何组件。",
         RunbookSection("Groups have the same cache keys", "多个组的缓存键相同"),
+        _RESTART,
         condition="a rank [may load the cached blocks](../runbook.md#groups-have-the-same-cache-keys) of a group "
         "with another model or other settings",
+    ),
+    Reason.UNPROTECTED: _act(
+        "缺少错误响应防护",
+        "restart one replica at a time, because responses can be wrong until then; nothing restarts for this",
+        "需要处理：请逐个副本重启，否则响应可能出错；yrnode 不会因此重启任何组件。",
+        RunbookSection("A group lacks a protection", "组缺少防护"),
+        _RESTART,
+        condition="a running rank [lacks a protection](../runbook.md#a-group-lacks-a-protection) against wrong "
+        "responses, as after an upgrade of yrnode",
     ),
     Reason.REFUSED_SETTINGS: _act(
         "配置存在已知问题",

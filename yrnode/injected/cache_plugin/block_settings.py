@@ -158,7 +158,7 @@ FIELDS_NOT_IN_KEYS = _list_names(
     # vLLM derives them from harmless flags, or from the machine.
     """instance_id user_specified_block_size num_gpu_blocks num_cpu_blocks kv_cache_size_tokens
     kv_cache_max_concurrency cpu_kvcache_space_bytes enable_extensible_kv_cache dp_shared_memory sleep_mode_backend
-    sparse_mla_prefill_workspace_factor num_speculative_tokens_per_batch_size""",
+    sparse_mla_prefill_workspace_factor num_speculative_tokens_per_batch_size speculative_token_tree""",
 )
 """The fields of vLLM's configuration that the keys leave out, apart from those with a harmless flag's name."""
 CONTEXT_PARALLEL_FIELDS = _list_names(

@@ -17,14 +17,15 @@ from yrnode.model.check_result import CheckStatus
 from yrnode.model.feature import Feature, FeatureError, FeatureEvidence
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import truncate_text
+from yrnode.model.protection import MissingProtections
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import FIFTH_VERSION, SIXTH_VERSION
+from yrnode.node.incidents.rank_protections import RankProtections
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
-from yrnode.programs.vllm.spec.cache_breaker import has_own_keys, read_breaker_report
-from yrnode.programs.vllm.spec.cache_use import list_features
+from yrnode.programs.vllm.spec.cache_breaker import read_breaker_report
+from yrnode.programs.vllm.spec.cache_use import list_features, uses_datasystem
 from yrnode.util.threads import Lane
 
 RECONNECT_S = 30.0
@@ -35,7 +36,7 @@ RECONNECT_S = 30.0
 class _Reading:
     errors: dict[Feature, FeatureError]
     breaker: BreakerReport | None
-    key_defect: str
+    missing_protections: MissingProtections | None
 
 
 @dataclass
@@ -44,23 +45,23 @@ class _WatchedRank:
     features: dict[Feature, FeatureEvidence]
     since: float
     is_adopted: bool
+    protections: RankProtections | None = None
     dependencies: set[tuple[str, str, int]] = field(default_factory=set)
     excused_until: float = -math.inf
 
     def read_files(self, spec: ComponentSpec) -> _Reading:
-        report = None
-        if spec.expects_breaker:
-            defect = self._explain_missing(spec, "a circuit breaker", FIFTH_VERSION)
-            report = read_breaker_report(spec) or BreakerReport(defect=defect)
-        lacks_keys = spec.cache_plugin.get("block_digest") and not has_own_keys(spec)
-        key_defect = self._explain_missing(spec, "keys that identify its model", SIXTH_VERSION) if lacks_keys else ""
-        return _Reading(find_feature_errors(self.output.read_new_lines()), report, key_defect)
+        report = read_breaker_report(spec) if spec.expects_breaker else None
+        # With another store, a missing plug-in is only a missing protection, because no worker can stall the rank.
+        if report is None and spec.expects_breaker and uses_datasystem(spec.argv):
+            report = BreakerReport(defect=self._explain_missing_breaker(spec))
+        missing = self.protections.list_missing() if self.protections else ()
+        errors = find_feature_errors(self.output.read_new_lines())
+        return _Reading(errors, report, MissingProtections(missing, self.is_adopted) if missing else None)
 
-    def _explain_missing(self, spec: ComponentSpec, part: str, added_in: str) -> str:
-        """Return why the rank lacks this part of the cache plug-in, with the remedy."""
+    def _explain_missing_breaker(self, spec: ComponentSpec) -> str:
         if self.is_adopted:
-            return f"it was started without {part}, as before yrnode {added_in}; run: yrnode restart {spec.group}"
-        return f"the plug-in {PLUGIN} has not added {part}; for the cause: yrnode logs {spec.name}"
+            return f"it was started without a circuit breaker; run: yrnode restart {spec.group}"
+        return f"the plug-in {PLUGIN} has not added a circuit breaker; for the cause: yrnode logs {spec.name}"
 
     def compare_dependencies(self, rank: ComponentView, snapshot: Snapshot) -> None:
         ready = rule.list_ready_dependencies(rank, snapshot)
@@ -91,6 +92,10 @@ class FeatureWatch:
         due = [rank for rank in ranks if rank.state in PAST_STARTUP and self._watched[rank.instance].features]
         if not due:
             return
+        for rank in due:
+            watched = self._watched[rank.instance]
+            if rank.pid and watched.protections is None:
+                watched.protections = RankProtections(rank.spec, rank.pid)
         readings = await self._lane.run(lambda: [self._watched[rank.instance].read_files(rank.spec) for rank in due])
         snapshot = self._state.create_snapshot(time.monotonic())
         for rank, reading in zip(due, readings, strict=True):
@@ -117,7 +122,7 @@ class FeatureWatch:
                 evidence = self._add_log(rank, previous, reading.errors.get(feature), now)
                 evidence = add_stall(evidence, rank, now)
             watched.features[feature] = rule.forget_errors(evidence, now, is_excused=now < watched.excused_until)
-        self._state.record_cache_plugin(rank.name, rank.instance, report, reading.key_defect)
+        self._state.record_plugins(rank.name, rank.instance, report, reading.missing_protections)
         self._publish_evidence(rank)
 
     def _add_log(

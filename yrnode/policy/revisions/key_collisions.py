@@ -1,7 +1,7 @@
 """Find the groups whose blocks differ, although vllm-ascend gives them the same keys in the external cache.
 
-Its keys have only the last part of the model's path and the hash seed. The cache plug-in adds the rest, but it is
-only in ranks that use the datasystem, and that yrnode 0.6.0 or later has started.
+Its keys have only the last part of the model's path and the hash seed. The cache plug-in adds the rest, but a
+running rank may lack it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.layout import STORE_BACKEND, BlockFormat, GroupLayout
 from yrnode.model.text import shorten_names
 
-RENAME_MODEL = "give each model a path with a last part of its own, as with a symbolic link, and empty the cache"
 _UNKNOWN = ""
 _DEFAULT_BACKEND = '"mooncake"'
 

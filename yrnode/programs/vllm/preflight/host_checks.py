@@ -50,7 +50,6 @@ def list_checks(stage: Stage) -> Checks:
                 kv_settings.CLIENT: kv_settings.check_cache_clients,
                 pool_files.NAME: pool_files.check_pool_files,
                 "hash seed": kv_settings.check_hash_seed,
-                kv_settings.BLOCK_KEYS: kv_settings.check_block_keys,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,
                 "CANN and driver": ascend_versions.check_ascend_versions,

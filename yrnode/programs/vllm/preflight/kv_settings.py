@@ -14,15 +14,12 @@ from yrnode.config.layout import list_distinct_servers
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.coupling import resolve_coupled_groups
-from yrnode.policy.revisions.key_collisions import RENAME_MODEL, describe_key_collisions, find_key_collisions
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.datasystem_client import ADDRESS_VARIABLE, FILE_VARIABLE
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
-from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 from yrnode.programs.vllm.spec.hash_seeds import overrides_hash_seed
 
-BLOCK_KEYS = "block keys"
 SEED = "hash seed"
 CLIENT = "client of the store"
 COPYING = "copying"
@@ -133,14 +130,3 @@ def check_npu_copy(context: PreflightContext) -> list[Finding]:
         Finding.warning(COPYING, f"{variable} of {', '.join(ranks)}: {problem}", "", advice)
         for (variable, problem, advice), ranks in ranks_by_note.items()
     ] or [Finding.ok(COPYING, "every variable has an effect")]
-
-
-def check_block_keys(context: PreflightContext) -> list[Finding]:
-    """Warn of groups that have the same keys for different blocks, because they run without the cache plug-in."""
-    groups = dict.fromkeys(rank.group or "" for rank in context.select_specs("rank") if not rank.cache_plugin)
-    layouts = build_group_layouts(context.host.cluster) if groups else {}
-    return [
-        Finding.warning(BLOCK_KEYS, f"group {group} {describe_key_collisions(collisions)}", advice=RENAME_MODEL)
-        for group in groups
-        if (collisions := find_key_collisions(group, layouts))
-    ]

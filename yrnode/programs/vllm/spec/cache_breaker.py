@@ -20,7 +20,6 @@ from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
-_FOLDER = "cache-plugin"
 _MAX_STATE_BYTES = 1 << 20
 
 
@@ -37,8 +36,12 @@ def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path
     return replace(spec, cache_plugin=asdict(settings))
 
 
+def get_plugin_dir(spec: ComponentSpec) -> Path:
+    return spec.working_dir / "cache-plugin"
+
+
 def choose_cache_variables(spec: ComponentSpec) -> dict[str, str]:
-    paths = (str(spec.working_dir / _FOLDER), spec.env.get("PYTHONPATH"))
+    paths = (str(get_plugin_dir(spec)), spec.env.get("PYTHONPATH"))
     return {"PYTHONPATH": os.pathsep.join(filter(None, paths))} if spec.cache_plugin else {}
 
 
@@ -46,7 +49,7 @@ def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
     """Write the files for the start of a rank or its standby, and return its further variables."""
     if not spec.cache_plugin:
         return {}
-    directory = spec.working_dir / _FOLDER
+    directory = get_plugin_dir(spec)
     files = build_plugin_files(spec.cache_plugin)
     with use_rights_of(spec.account):
         write_package_files(directory, files)

@@ -1,0 +1,31 @@
+"""Report the groups whose running ranks lack a protection against wrong responses."""
+
+from __future__ import annotations
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.protection import MissingProtections, Protection
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.revisions.key_collisions import describe_key_collisions, find_key_collisions
+
+
+def detect_unprotected_groups(snapshot: Snapshot) -> dict[str, Cause]:
+    """Return one problem for each group, because its ranks have started together and with the same settings."""
+    found: dict[str, Cause] = {}
+    for rank in snapshot.components.values():
+        if rank.state in PAST_STARTUP and rank.missing_protections:
+            found.setdefault(rank.restart_unit, _explain_missing(rank, rank.missing_protections, snapshot))
+    return found
+
+
+def _explain_missing(rank: ComponentView, missing: MissingProtections, snapshot: Snapshot) -> Cause:
+    group = rank.restart_unit
+    message = f"runs without {' and '.join(protection.value for protection in missing.protections)}"
+    if missing.is_adopted:
+        remedy = f"it was started before an upgrade; run: yrnode restart {group}"
+    else:
+        remedy = f"vLLM has not loaded yrnode's plug-in; for the cause: yrnode logs {rank.name}"
+    lacks_keys = Protection.OWN_KEYS in missing.protections and group in snapshot.group_layouts
+    if lacks_keys and (collisions := find_key_collisions(group, snapshot.group_layouts)):
+        return Cause(Reason.KEY_COLLISION, f"{message}, and {describe_key_collisions(collisions)}", remedy, rank.name)
+    return Cause(Reason.UNPROTECTED, message, remedy, rank.name)
