@@ -254,6 +254,9 @@ bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed
 else ifeq ($(ONLY),cache)
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.cache $(ARGS)
+else ifeq ($(ONLY),pool)
+bench: $(VENV)/.dev etcd $(NEWEST_LAB) mooncake
+	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.pool
 else ifeq ($(ONLY),model)
 # TTFT of a real model with a hit in the external cache, with a miss, and without the cache.
 bench: $(VENV)/.dev etcd chat-model

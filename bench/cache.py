@@ -21,11 +21,12 @@ from types import SimpleNamespace
 from tests.support import ascend
 from tests.support.ascend_releases import NEWEST
 from tests.support.block_cluster import RELAY, RIGHT, A, B, BlockCluster, block_cluster, count_results, create_text
+from yrnode.injected.cache_plugin.breaker import Breaker
 from yrnode.injected.cache_plugin.copy_progress import CopyProgress, ProgressSlot
 from yrnode.injected.cache_plugin.guarded_client import GuardedClient
 from yrnode.injected.cache_plugin.save_gate import SaveGate
 from yrnode.injected.cache_plugin.settings import Settings
-from yrnode.injected.cache_plugin.shared_state import SharedState
+from yrnode.injected.cache_plugin.shared_state import SharedState, Slot, map_slots
 from yrnode.model.units import MB
 
 CALLS = 5000
@@ -40,11 +41,12 @@ def measure_calls(directory: Path) -> None:
     """The client returns at once, so all of the time is the breaker's. The engine has 16 workers."""
     keys = [f"key-{number}" for number in range(64)]
     blocks = [SimpleNamespace(blob_list=[SimpleNamespace(size=MB // 16)] * 160)] * len(keys)
-    state = SharedState(directory / "state", 17, 0)
-    gate = SaveGate(state, hides_failed_loads=False, suspects_all_loads=False)
+    state = SharedState(map_slots(directory / "state", Slot, 17), 0)
+    breaker = Breaker(state, is_enabled=True)
     progress = CopyProgress(ProgressSlot())
     instant = SimpleNamespace(exist=lambda keys: [True] * len(keys), mget_h2d=lambda *_: [], mset_d2h=lambda *_: None)
-    client = GuardedClient(instant, Settings(True, 1, 5, 64 * MB, str(directory)), state, gate, progress)
+    settings = Settings(True, 1, 5, 64 * MB, str(directory))
+    client = GuardedClient(instant, settings, state, SaveGate(state), breaker, progress)
     calls: dict[str, Callable[[], object]] = {
         "lookup": partial(client.exist, keys),
         "load": partial(client.mget_h2d, keys, blocks),

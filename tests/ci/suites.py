@@ -33,6 +33,8 @@ LARGE_INSTALLATIONS = {
     "tests/versions/test_other_versions.py": "other-versions",
     "tests/node/test_vllm_router.py": ".versions/vllm-router-0.2.0/.done",
     "tests/ascend/test_real_agents.py": "coding-agents",
+    "tests/ascend/test_pool_loads.py": "mooncake",
+    "tests/ascend/test_seeded_pool_faults.py": "mooncake",
     "tests/deploy/test_real_pool.py": "mooncake",
     "tests/demo/test_faults_in_real_text.py": "chat-model",
     "tests/demo/test_real_collapse.py": "chat-model",

@@ -146,7 +146,7 @@ async def test_when_errors_are_a_problem(name, tmp_path, monkeypatch):
 
 def watch_breaker(rank, monkeypatch, read_report, *, is_adopted=False):
     node = Node()
-    rank = replace(rank, spec=replace(rank.spec, cache_plugin={"enabled": True, "directory": "/nowhere"}))
+    rank = replace(rank, spec=replace(rank.spec, expects_breaker=True, cache_plugin={"directory": "/nowhere"}))
     monkeypatch.setattr(feature_watch, "time", SimpleNamespace(monotonic=lambda: node.now))
     monkeypatch.setattr(feature_watch, "read_breaker_report", lambda _: read_report(node.now))
     node.components = {RANK: rank} if is_adopted else {}

@@ -39,7 +39,7 @@ def render(host):
 
 @pytest.mark.parametrize("keys", [{}, {"router": RELAY}, {"router": RELAY, "env": {"VLLM_USE_RUST_FRONTEND": "1"}}])
 def test_a_rank_finds_the_plugin_with_any_router_and_frontend(create_host, tmp_path, keys):
-    assert list_plugins(by_name(create_host(write_file(**keys)))[RANK], tmp_path) == ["yrnode_resumption"]
+    assert list_plugins(by_name(create_host(write_file(**keys)))[RANK], tmp_path) == BOTH.split(",")
 
 
 def test_only_a_service_that_is_part_of_a_group_gets_the_plugin(create_host, tmp_path):

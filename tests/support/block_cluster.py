@@ -35,6 +35,8 @@ BLOCK_TOKENS = 128
 REPLICAS = {"n0": A, "n1": B}
 TWO_WORKERS = {f"groups.{group}.tensor_parallel": 2 for group in "ab"}
 """Replicas with different numbers of workers share no blocks."""
+UNGUARDED = {"env.ASCEND_LAB_UNGUARDED": "1"}
+"""For controls: the lab keeps the cache plug-in from guarding the store."""
 RIGHT, WRONG, FAILED = "right", "wrong", "failed"
 _FILL_CACHE = """
 import contextlib, sys, time, uuid

@@ -46,12 +46,15 @@ class Numa(Model):
 
 
 class CircuitBreaker(Model):
-    """The circuit breaker in each rank that uses the datasystem. A change needs a rollout of these groups."""
+    """The circuit breaker in each rank with an external cache, also with Mooncake or memcache.
+
+    A change needs a rollout of these groups.
+    """
 
     enabled: bool = True
-    """Without it, a sick worker stalls every replica, and a failed load can cause wrong responses."""
+    """Without it, a sick worker stalls every replica. A failed load still fails its requests."""
     lookup_timeout: CallTimeout = Field(default="1s", validate_default=True)
-    """How long a lookup of up to 2000 keys may take."""
+    """How long a lookup in the datasystem of up to 2000 keys may take."""
     copy_timeout: CallTimeout = Field(default="5s", validate_default=True)
     """How long the workers may take for one batch of a load or a save. The copy to or from the NPU has no limit."""
     batch_size: Annotated[Size, require(lambda size: size >= MB, "must be at least 1MB")] = Field(

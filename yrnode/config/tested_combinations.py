@@ -57,6 +57,8 @@ class TableRow:
 
 _LOADS = "test_failed_loads.py::test_through_the_relay_seeded_faults_cause_no_wrong_and_no_failed_response"
 _ASYNC_LOADS = "test_async_loads.py::test_a_failed_load_fails_only_its_request"
+_HYBRID_LOADS = "test_hidden_loads.py::test_a_failed_load_of_a_hybrid_model_gives_no_wrong_response"
+_POOL_LOADS = "test_pool_loads.py::test_a_failed_load_gives_no_wrong_response_and_no_restart"
 _TRANSFERS = "test_failed_transfers.py::test_a_failed_transfer_gives_no_wrong_response"
 _V1, _V2, _HYBRID = "MooncakeConnectorV1", "MooncakeConnectorV2", "MooncakeHybridConnector"
 _SINCE_0_23 = ("0.23", "0.26", "0.30", "0.35")
@@ -64,6 +66,10 @@ _SINCE_0_23 = ("0.23", "0.26", "0.30", "0.35")
 TABLE = (
     TableRow(STORE_CONNECTOR, DATASYSTEM, [], _SINCE_0_23, _LOADS),
     TableRow(STORE_CONNECTOR, DATASYSTEM, [Trait.ASYNC], _SINCE_0_23, f"{_ASYNC_LOADS}[breaker]"),
+    TableRow(STORE_CONNECTOR, DATASYSTEM, [Trait.HYBRID_MODEL], _SINCE_0_23, _HYBRID_LOADS),
+    TableRow(STORE_CONNECTOR, "mooncake", [], ["0.18", *_SINCE_0_23], f"{_POOL_LOADS}[mooncake]"),
+    TableRow(STORE_CONNECTOR, "mooncake", [Trait.HYBRID_MODEL], _SINCE_0_23, f"{_POOL_LOADS}[mooncake-hybrid]"),
+    TableRow(STORE_CONNECTOR, "mooncake", [Trait.ASYNC], ["0.18", *_SINCE_0_23], f"{_POOL_LOADS}[mooncake-async]"),
     TableRow(_V1, "", [], ["0.18", *_SINCE_0_23], f"{_TRANSFERS}[{_V1}-glm5]"),
     TableRow(_V1, "", [Trait.HYBRID_MODEL], ["0.35"], f"{_TRANSFERS}[{_V1}-hybrid]"),
     TableRow(_HYBRID, "", [], _SINCE_0_23, f"{_TRANSFERS}[{_HYBRID}-glm5]"),
@@ -71,7 +77,10 @@ TABLE = (
     TableRow(_V2, "", [], ["0.30", "0.35"], f"{_TRANSFERS}[{_V2}-glm5]"),
     TableRow(_V2, "", [Trait.HYBRID_MODEL], ["0.30", "0.35"], f"{_TRANSFERS}[{_V2}-hybrid]"),
 )
-"""No row has `recompute`: one of its faults is in the model runner, which the lab only imitates."""
+"""No row has `recompute`: one of its faults is in the model runner, which the lab only imitates.
+
+No row has memcache, whose client the lab only imitates too.
+"""
 
 
 @dataclass(frozen=True)

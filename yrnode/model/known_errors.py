@@ -74,6 +74,14 @@ PROCESS_DIED = KnownError(
     ("a process of the rank exited without a message", "该 rank 的某个进程未输出任何信息即退出"),
     ("look in the kernel's log for a kill or a crash", "在内核日志中查找进程被终止或崩溃的记录"),
 )
+CACHE_COPY = KnownError(
+    "cache-copy",
+    "",
+    r"Layerwise (?:transfer|multi-group KV load) failed|KVCacheStore\w+ failed during asynchronous transfer"
+    r"|Mooncake offload failed|MemCache (?:copy|publication|allocation/read lease) failed|MemCache\w+Error",
+    ("a copy to or from the KV pool failed, and the engine cannot do without it", "KV 池读写失败，引擎无法继续运行"),
+    ("check the pool's master, its free memory and its network", "检查 KV 池的 master、剩余内存和网络"),
+)
 NATIVE_CRASH = KnownError(
     "native-crash",
     "",
@@ -102,6 +110,7 @@ START_REJECTED = KnownError(
 
 _TABLE = (
     PORT_IN_USE,
+    CACHE_COPY,
     KnownError(
         "memory-fault",
         "507053 507054",

@@ -185,7 +185,9 @@ class ComponentSpec:
     hands_off: bool = False
     """It is a prefill or decode rank behind `kind: relay`, and cannot serve without that part."""
     cache_plugin: Mapping[str, Any] = field(default_factory=dict)
-    """For a rank that uses the datasystem: the settings of the plug-in with the circuit breaker."""
+    """For a rank: the settings of the plug-in that guards its use of an external cache."""
+    expects_breaker: bool = False
+    """It is a rank whose command names an external cache, and gets a circuit breaker for it at its start."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
     is_gateway: bool = False
@@ -205,11 +207,6 @@ class ComponentSpec:
     def has_part(self, other: ComponentSpec) -> bool:
         """Whether this is a rank, and the other one a service that is a part of its group."""
         return self.tier is Tier.ENGINE and other.tier is Tier.SERVICE and other.group == self.group
-
-    @property
-    def expects_breaker(self) -> bool:
-        """Whether it is a rank that gets a circuit breaker for the external cache at its start."""
-        return bool(self.cache_plugin.get("enabled"))
 
     @property
     def needs_etcd(self) -> bool:

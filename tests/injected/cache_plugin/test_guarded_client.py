@@ -8,12 +8,13 @@ import pytest
 
 from tests.support.waiting import scale, wait_until
 from yrnode.injected.cache_plugin import breaker
-from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
+from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, split_batches
+from yrnode.injected.cache_plugin.breaker import PROBE_KEYS, Breaker
 from yrnode.injected.cache_plugin.copy_progress import CopyProgress, ProgressSlot
-from yrnode.injected.cache_plugin.guarded_client import PROBE_KEYS, GuardedClient
+from yrnode.injected.cache_plugin.guarded_client import GuardedClient
 from yrnode.injected.cache_plugin.save_gate import STAMP, SaveGate
 from yrnode.injected.cache_plugin.settings import Settings
-from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, SharedState
+from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, SharedState, Slot, map_slots
 from yrnode.model.cache_breaker import CallCounts
 from yrnode.programs.vllm.spec.cache_breaker import read_state_files
 
@@ -53,16 +54,17 @@ class Client:
 
 
 class Worker:
-    def __init__(self, directory, index, *, lookup_timeout_s=60, copy_timeout_s=60, hidden=False, split=False):
-        self.state = SharedState(directory / f"{FILE_PREFIX}0", 3, index)
-        self.gate = SaveGate(self.state, hides_failed_loads=hidden, suspects_all_loads=split)
+    def __init__(self, directory, index, *, lookup_timeout_s=60, copy_timeout_s=60, enabled=True):
+        self.state = SharedState(map_slots(directory / f"{FILE_PREFIX}0", Slot, 3), index)
+        self.gate = SaveGate(self.state)
         self.client = Client()
-        settings = Settings(True, lookup_timeout_s, copy_timeout_s, batch_bytes=20, directory=str(directory))
-        self.guarded = GuardedClient(self.client, settings, self.state, self.gate, CopyProgress(ProgressSlot()))
+        settings = Settings(enabled, lookup_timeout_s, copy_timeout_s, batch_bytes=20, directory=str(directory))
+        own_breaker = Breaker(self.state, is_enabled=enabled)
+        progress = CopyProgress(ProgressSlot())
+        self.guarded = GuardedClient(self.client, settings, self.state, self.gate, own_breaker, progress)
 
-    def begin_step(self, step, processed, *, loads=False, is_saving=False):
-        request = SimpleNamespace(load_spec=SimpleNamespace(can_load=loads))
-        self.gate.begin_step(SimpleNamespace(requests=[request], **{STAMP: (step, processed)}), is_saving=is_saving)
+    def begin_step(self, step, processed, *, is_saving=False):
+        self.gate.begin_step(SimpleNamespace(requests=["a"], **{STAMP: (step, processed)}), is_saving=is_saving)
 
     def lookup(self):
         return self.guarded.exist(KEYS)
@@ -193,8 +195,9 @@ def test_the_pause_grows_until_the_failed_operation_succeeds(tmp_path, pauses):
     assert pauses == [1, 1.5, 2.25, 1]
 
 
-def test_no_worker_saves_until_the_scheduler_has_processed_a_failed_load(tmp_path):
-    failing, other = Worker(tmp_path, 0), Worker(tmp_path, 1)
+@pytest.mark.parametrize("enabled", [True, False])
+def test_no_worker_saves_until_the_scheduler_has_processed_a_failed_load(tmp_path, enabled):
+    failing, other = Worker(tmp_path, 0, enabled=enabled), Worker(tmp_path, 1, enabled=enabled)
     failing.begin_step(7, processed=5)
     failing.client.faults["load"] = lambda keys: [key for key in keys if key == "d"]
     assert failing.load() == ["c", "d", "e"]
@@ -205,61 +208,23 @@ def test_no_worker_saves_until_the_scheduler_has_processed_a_failed_load(tmp_pat
     assert other.save()
 
 
-def test_a_rank_on_several_nodes_does_not_save_while_any_load_is_in_flight(tmp_path):
-    worker = Worker(tmp_path, 0, split=True)
-    saved = []
-    for step in (6, 7, 8, 9):
-        worker.begin_step(step, processed=step - 2, loads=step == 7)
-        saved.append(worker.save())
-    assert saved == [True, False, False, True]
-
-
-def test_where_vllm_hides_failures_a_load_is_not_skipped(tmp_path):
-    worker = Worker(tmp_path, 0, hidden=True)
-    worker.client.faults["lookup"] = UNAVAILABLE
-    worker.lookup()
+def test_without_the_breaker_copies_are_split_and_an_error_fails_only_its_own_call(tmp_path):
+    worker = Worker(tmp_path, 0, enabled=False)
+    worker.save()
     assert worker.load() == []
-    assert worker.client.calls["load"] == BATCHES
-    worker.recover()
-    assert worker.save()
-
-
-@pytest.mark.parametrize("fault", [UNAVAILABLE, list])
-def test_where_vllm_hides_failures_the_rest_of_a_failed_load_is_one_call(tmp_path, fault):
-    worker = Worker(tmp_path, 0, hidden=True)
-    worker.client.faults["load"] = fault
+    assert worker.client.calls == {"lookup": [], "load": BATCHES, "save": BATCHES}
+    worker.client.faults["load"] = UNAVAILABLE
     assert worker.load() == KEYS
-    assert worker.client.calls["load"] == [KEYS[:2], KEYS[2:]]
+    assert not worker.state.is_open
+    assert all(worker.lookup())
 
 
-def test_without_the_breaker_copies_are_split_and_keep_their_results():
-    client = Client()
-    batched = BatchedClient(client, 20, CopyProgress(ProgressSlot()))
-    batched.mset_d2h(KEYS, BLOCKS)
-    assert batched.mget_h2d(KEYS, BLOCKS) == []
-    assert client.calls == {"lookup": [], "load": BATCHES, "save": BATCHES}
-    for missing in (["a", "e"], ["d"], ["e"]):
-        client.faults["load"] = lambda keys, missing=missing: [key for key in keys if key in missing]
-        assert batched.mget_h2d(KEYS, BLOCKS) == missing
-    client.faults["load"] = UNAVAILABLE
-    with pytest.raises(RuntimeError, match="the worker is gone"):
-        batched.mget_h2d(KEYS, BLOCKS)
-
-
-def test_after_a_hidden_failure_the_rank_reports_it_and_saves_nothing(tmp_path):
-    failing, other = Worker(tmp_path, 0, hidden=True), Worker(tmp_path, 1, hidden=True)
-    failing.client.faults["load"] = list
-    failing.load()
-    assert not other.save()
+def test_the_hidden_failure_of_a_rank_of_the_previous_release_is_still_read(tmp_path):
+    slot = Worker(tmp_path, 0).state.own
+    assert not read_state_files(tmp_path).hides_failed_loads
+    slot.hides_failed_loads = slot.has_hidden_failure = True
     report = read_state_files(tmp_path)
-    assert (report.defect, report.has_hidden_failure) == ("", True)
-
-
-@pytest.mark.parametrize("hidden", [False, True])
-def test_the_report_says_beforehand_whether_vllm_hides_failures(tmp_path, hidden):
-    Worker(tmp_path, 0, hidden=hidden).load()
-    report = read_state_files(tmp_path)
-    assert (report.hides_failed_loads, report.has_hidden_failure) == (hidden, False)
+    assert (report.hides_failed_loads, report.has_hidden_failure) == (True, True)
 
 
 def test_a_disabled_cache_is_reported_as_an_open_breaker_with_its_reason(tmp_path):

@@ -1,6 +1,5 @@
 """Which ranks get the plug-in, and what its copy does in a process with a small stand-in for vllm-ascend."""
 
-import json
 import subprocess
 import sys
 from dataclasses import replace
@@ -41,7 +40,6 @@ class YuanrongBackend:
     def __init__(self):
         from {SDK_MODULE} import HeteroClient
         self.client = HeteroClient()
-    def get(self) RESULT: pass
 """,
     CONNECTOR_MODULE: f"""
 from types import SimpleNamespace
@@ -49,24 +47,24 @@ class AscendStoreConnector:
     def __init__(self, vllm_config, role, kv_cache_config):
         from {BACKEND_MODULE} import YuanrongBackend
         self.client = YuanrongBackend(lazy_init=False).client
+    def get_block_ids_with_load_errors(self): pass
     def bind_connector_metadata(self, metadata): pass
     def wait_for_save(self):
         self.client.mset_d2h([str(self.computed)], [SimpleNamespace(blob_list=[])])
 """,
 }
 RANK = f"""
-import importlib.metadata, json, sys
+import importlib.metadata
 from types import SimpleNamespace as Of
 for entry in importlib.metadata.entry_points(group="vllm.general_plugins"):
     entry.load()()
 from {CONNECTOR_MODULE} import AscendStoreConnector
-extra, groups = json.loads(sys.argv[1])
+extra = {{"backend": "yuanrong"}}
 parallel = Of(nnodes_within_dp=1, distributed_executor_backend="mp", data_parallel_index=0, rank=0, world_size=1)
 config = Of(parallel_config=parallel, kv_transfer_config=Of(kv_connector_extra_config=extra))
-connector = AscendStoreConnector(config, Of(name="WORKER"), Of(kv_cache_groups=range(groups)))
-assert connector.client.batch_is_exist(["key"]) == [1]
+connector = AscendStoreConnector(config, Of(name="WORKER"), None)
 """
-PRINT_TIMEOUT = "print(connector.client.timeout_ms)"
+PRINT_TIMEOUT = "connector.client.batch_is_exist(['key'])\nprint(connector.client.timeout_ms)"
 TAKE_STEPS = """
 import contextlib
 for connector.computed in (1, None, 3):
@@ -80,17 +78,14 @@ for connector.computed in (1, None, 3):
 
 @pytest.fixture
 def run_rank(create_host, tmp_path):
-    def run(
-        breaker=None, extra=None, groups=1, result="-> list[int] | None", directory=tmp_path, script=PRINT_TIMEOUT
-    ):
+    def run(breaker=None, directory=tmp_path, script=PRINT_TIMEOUT):
         """Return the number that the script prints, and the breaker's report."""
         spec = by_name(create_host(str(FILE.changed({"datasystem.breaker": breaker or {}})), "n0"))["rank/cached/0"]
         settings = {**spec.cache_plugin, "directory": str(directory)}
         spec = replace(spec, working_dir=tmp_path, env={"PYTHONPATH": str(tmp_path)}, cache_plugin=settings)
-        files = {name.replace(".", "/") + ".py": text.replace("RESULT", result) for name, text in MODULES.items()}
+        files = {name.replace(".", "/") + ".py": text for name, text in MODULES.items()}
         write_package_files(tmp_path, files)
-        arguments = json.dumps([{"backend": "yuanrong", **(extra or {})}, groups])
-        words = [sys.executable, "-S", "-c", RANK + script, arguments]
+        words = [sys.executable, "-S", "-c", RANK + script]
         output = subprocess.check_output(words, env=prepare_cache_plugin(spec), cwd="/", timeout=scale(60))
         return int(output), read_breaker_report(spec)
 
@@ -99,36 +94,34 @@ def run_rank(create_host, tmp_path):
 
 @pytest.mark.parametrize(
     ("situation", "timeout_ms"),
-    [
-        ({}, 5000),
-        ({"breaker": {"copy_timeout": "8s"}}, 8000),
-        ({"groups": 2}, 0),
-        ({"groups": 2, "extra": {"load_async": True}}, 5000),
-        ({"extra": {"use_layerwise": True}}, 0),
-        ({"result": ""}, 0),
-    ],
+    [({}, 5000), ({"breaker": {"copy_timeout": "8s"}}, 8000), ({"breaker": {"enabled": False}}, 0)],
 )
-def test_copies_get_a_timeout_only_where_vllm_reports_failed_loads(run_rank, situation, timeout_ms):
+def test_the_breaker_gives_copies_a_timeout(run_rank, situation, timeout_ms):
     found_ms, report = run_rank(**situation)
     assert (found_ms, report.calls["lookup"].succeeded, report.defect) == (timeout_ms, 1, "")
 
 
-def test_without_the_breaker_the_store_is_still_bridged(run_rank, tmp_path):
-    assert run_rank(breaker={"enabled": False}) == (0, None)
-    assert run_rank(directory=tmp_path / "missing") == (0, None)
+def test_without_its_shared_files_a_rank_starts_and_does_not_use_the_cache(run_rank, tmp_path):
+    script = "print(*connector.client.batch_is_exist(['key']))"
+    assert run_rank(script=script)[0] == 1
+    assert run_rank(script=script, directory=tmp_path / "missing") == (0, None)
 
 
-@pytest.mark.parametrize("situation", [{}, {"groups": 2}, {"breaker": {"enabled": False}}])
+@pytest.mark.parametrize("situation", [{}, {"breaker": {"enabled": False}}])
 def test_nothing_is_saved_of_a_forward_pass_that_raises_and_of_the_next_one(run_rank, situation):
     saved_step, _ = run_rank(**situation, script=TAKE_STEPS)
     assert saved_step == 1
 
 
-def test_only_a_rank_with_the_store_gets_it_and_its_rendering_does_not_change(create_host):
-    cached = by_name(create_host(str(FILE), "n0"))["rank/cached/0"]
-    assert cached.expects_breaker
+@pytest.mark.parametrize("backend", ["yuanrong", "mooncake", "memcache"])
+def test_every_rank_gets_it_and_one_with_any_store_is_expected_to_report(create_host, backend):
+    file = str(FILE.changed({"groups.cached.kv_connector": {"ascend_store": {"backend": backend}}}))
+    cached = by_name(create_host(file, "n0"))["rank/cached/0"]
+    plain = by_name(create_host(file, "n1"))["rank/plain/0"]
+    assert (cached.expects_breaker, plain.expects_breaker) == (True, False)
+    assert cached.cache_plugin
+    assert plain.cache_plugin
     assert "PYTHONPATH" not in cached.env
-    assert prepare_cache_plugin(by_name(create_host(str(FILE), "n1"))["rank/plain/0"]) == {}
 
 
 @pytest.mark.parametrize(("breaker", "changed"), [({"lookup_timeout": "1s"}, []), ({"enabled": False}, ["cached"])])

@@ -6,7 +6,7 @@ import pytest
 
 from yrnode.injected.cache_plugin.save_gate import STAMP
 from yrnode.injected.cache_plugin.scheduler_guard import SchedulerGuard
-from yrnode.injected.cache_plugin.shared_state import SharedState
+from yrnode.injected.cache_plugin.shared_state import SharedState, Slot
 
 POOL = range(20)
 HIT = (256, False)
@@ -27,7 +27,7 @@ class Scheduler:
             evict_blocks=self.evicted.update,
         )
         self.connector = SimpleNamespace(
-            build_connector_meta=lambda _: SimpleNamespace(),
+            build_connector_meta=lambda step: SimpleNamespace(requests=step.loads),
             get_num_new_matched_tokens=lambda *_: HIT,
         )
         SchedulerGuard(self, state, spans_nodes=spans_nodes).attach(self.connector)
@@ -39,17 +39,20 @@ class Scheduler:
         self.requests[prompt] = request
         return request
 
-    def schedule(self, resumed=(), **started):
+    def schedule(self, resumed=(), loading=(), **started):
         for prompt, blocks in started.items():
             self.add(prompt, blocks)
         step = SimpleNamespace(
             scheduled_new_reqs=[SimpleNamespace(req_id=prompt) for prompt in started],
             scheduled_cached_reqs=SimpleNamespace(resumed_req_ids=resumed),
+            loads=[SimpleNamespace(req_id=each, load_spec=SimpleNamespace(can_load=True)) for each in loading],
         )
         step.metadata = self.connector.build_connector_meta(step)
         return step
 
-    def _handle_invalid_blocks(self, _invalid):
+    def _handle_invalid_blocks(self, invalid):
+        assert invalid
+        assert all(isinstance(each, str) or each in POOL for each in invalid)
         return set()
 
     _handle_failed_recving = _handle_invalid_blocks
@@ -61,8 +64,8 @@ class Scheduler:
 
 
 @pytest.fixture
-def scheduler(tmp_path):
-    return Scheduler(SharedState(tmp_path / "state", 1, 0))
+def scheduler():
+    return Scheduler(SharedState([Slot()], 0))
 
 
 def test_requests_in_flight_fail_if_they_may_have_used_the_blocks(scheduler):
@@ -73,6 +76,19 @@ def test_requests_in_flight_fail_if_they_may_have_used_the_blocks(scheduler):
     scheduler.schedule(resumed=["abcd"])
     assert scheduler.update_from_output(loading, {2}) == {"abc", "abcd"}
     assert scheduler.recompute_kv_load_failures
+
+
+def test_a_failed_step_fails_its_loading_requests_and_those_with_their_prefix(scheduler):
+    failing = scheduler.schedule(loading=["abc"], abc=[1, 2, 3], xy=[7, 8])
+    scheduler.schedule(loading=["mn"], abd=[1, 2, 4], mn=[10, 11])
+    assert scheduler.update_from_output(failing, {-1}) == {"abc", "abd"}
+    assert scheduler.evicted == set(POOL)
+
+
+def test_a_failed_step_that_is_reported_late_still_empties_the_prefix_cache(scheduler):
+    scheduler.update_from_output(scheduler.schedule(loading=["abc"], abc=[1, 2, 3]))
+    assert scheduler.update_from_output(scheduler.schedule(xy=[7, 8]), {-1}) == set()
+    assert scheduler.evicted == set(POOL)
 
 
 def test_the_blocks_of_a_cancelled_request_are_evicted(scheduler):

@@ -23,8 +23,11 @@ def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], snapshot
     for name in groups:
         is_local = not snapshot.group_layouts[name].node_set.isdisjoint(nodes)
         if name in lacking:
-            effect = "no circuit breaker, so a failed load may cause wrong responses, and requests may stall or fail"
-        elif hides_failed_loads(name, snapshot):
+            effect = (
+                "no circuit breaker, so a failed load may cause wrong responses in a rank without the cache plug-in, "
+                "and requests may stall or fail"
+            )
+        elif hides_failed_loads(name, snapshot):  # Delete in 0.8.0
             effect = (
                 "vLLM ignores failed loads, so one in progress may stall, and cause wrong responses until the group "
                 "restarts; later requests are served without the cache"

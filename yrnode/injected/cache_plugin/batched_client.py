@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -10,21 +11,16 @@ from yrnode.injected.cache_plugin.copy_progress import Copy, CopyProgress
 MAX_BATCH_KEYS = 2000
 
 
-class BatchedClient:
-    """Wraps the datasystem's `HeteroClient`, and splits each load and save into batches. Errors are passed on."""
+class BatchedClient(ABC):
+    """Wraps the datasystem's `HeteroClient`, and passes all its kinds of load and save to `_load` and `_save`."""
 
     def __init__(self, client: Any, batch_bytes: int, progress: CopyProgress) -> None:
         self._client = client
         self._batch_bytes = batch_bytes
         self._progress = progress
-        self._is_saving = True
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
-
-    def distrust_step(self) -> None:
-        """Stop all further saves of this worker, because later steps may compute on the blocks of the current one."""
-        self._is_saving = False
 
     def mget_h2d(self, keys: list[str], blocks: list[Any], *args: Any, **kwargs: Any) -> list[str]:
         def copy(part: slice) -> Any:
@@ -56,22 +52,13 @@ class BatchedClient:
             # Otherwise the callers would take the blocks for stored, and leave a gap in the prompt.
             raise RuntimeError("the blocks were not saved; `yrnode cache` shows the circuit breaker")
 
+    @abstractmethod
     def _load(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> list[str]:
         """Load the blocks in batches, and return the keys that were not loaded."""
-        for part in split_batches(sizes, self._batch_bytes):
-            if missing := copy(part):
-                # The rest is one call, because each further batch could wait for the client's whole timeout.
-                rest = slice(part.stop, None)
-                return [*missing, *(copy(rest) or ())] if keys[rest] else missing
-        return []
 
+    @abstractmethod
     def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
         """Save the blocks in batches, and return whether all were saved."""
-        for part in split_batches(sizes, self._batch_bytes):
-            if not self._is_saving:
-                return False
-            copy(part)
-        return True
 
 
 def split_batches(sizes: Sequence[int], max_bytes: int) -> Iterator[slice]:

@@ -11,13 +11,18 @@ from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
 
 log = logging.getLogger("vllm.yrnode")
 
+PROBE_KEYS = [f"yrnode-probe-{number}" for number in range(256)]
+"""The keys that a probe looks up. Their hashes spread over the cache workers, as those of a long prompt do."""
 PROBE_PERIOD_S = 1.0
 PAUSE_GROWTH = 1.5
 MAX_PAUSE_S = 60.0
 
 
 class Breaker:
-    def __init__(self, state: SharedState) -> None:
+    """Counts the results of one worker's calls. Unless it `is_enabled`, it never opens."""
+
+    def __init__(self, state: SharedState, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
         self._state = state
         self._lock = threading.Lock()
         self._next_pause_s: dict[Operation, float] = {}
@@ -36,7 +41,7 @@ class Breaker:
         message = f"{operation} failed: {error}"
         with self._lock:
             self._state.record_error(message)
-            if self._state.own.is_open:
+            if self._state.own.is_open or not self._is_enabled:
                 return
             if not self._state.is_open:
                 self._state.own.openings += 1

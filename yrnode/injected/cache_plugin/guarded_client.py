@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import time
 from collections.abc import Sequence
@@ -10,14 +9,12 @@ from concurrent import futures
 from typing import Any
 
 from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
-from yrnode.injected.cache_plugin.breaker import Breaker
+from yrnode.injected.cache_plugin.breaker import PROBE_KEYS, Breaker
 from yrnode.injected.cache_plugin.copy_progress import Copy, CopyProgress
 from yrnode.injected.cache_plugin.save_gate import SaveGate
 from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
 
-PROBE_KEYS = [f"yrnode-probe-{number}" for number in range(256)]
-"""The keys that a probe looks up. Their hashes spread over the cache workers, as those of a long prompt do."""
 _WAIT_SLICES = 10
 _FULL_CACHE_ERROR = re.compile(r"code: \[(Key not found|Out of memory)\]")
 
@@ -26,18 +23,21 @@ class GuardedClient(BatchedClient):
     """A `BatchedClient` that skips the cache while the breaker is open, and saves only if the save gate allows it."""
 
     def __init__(
-        self, client: Any, settings: Settings, state: SharedState, gate: SaveGate, progress: CopyProgress
+        self,
+        client: Any,
+        settings: Settings,
+        state: SharedState,
+        gate: SaveGate,
+        breaker: Breaker,
+        progress: CopyProgress,
     ) -> None:
         super().__init__(client, settings.batch_bytes, progress)
         self._settings = settings
         self._state = state
         self._gate = gate
-        self._breaker = Breaker(state)
+        self._breaker = breaker
         # With a single thread, abandoned lookups cannot pile up in a sick cache worker.
         self._lookups = futures.ThreadPoolExecutor(1, "yrnode-lookup")
-
-    def distrust_step(self) -> None:
-        self._gate.distrust_step()
 
     def exist(self, keys: list[str]) -> list[bool]:
         found: list[bool] = []
@@ -59,7 +59,7 @@ class GuardedClient(BatchedClient):
 
     def _check_workers(self, keys: list[str]) -> None:
         """Look the keys up, which opens the breaker much sooner than a copy if one of their workers is faulty."""
-        if keys and not self._state.is_open:
+        if keys and self._settings.enabled and not self._state.is_open:
             self._look_up(keys[:MAX_BATCH_KEYS])
 
     def _look_up(self, keys: list[str]) -> list[bool] | None:
@@ -67,6 +67,8 @@ class GuardedClient(BatchedClient):
             self._state.count("lookup", "skipped")
             return None
         try:
+            if not self._settings.enabled:
+                return list(self._client.exist(keys))
             # A lookup touches no memory of the engine, so it can be abandoned.
             return _wait_for(self._lookups.submit(self._client.exist, keys), self._settings.lookup_timeout_s)
         except Exception as e:
@@ -75,20 +77,13 @@ class GuardedClient(BatchedClient):
 
     def _load(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> list[str]:
         """Load the blocks in batches, and return the keys that were not loaded. A failure closes the save gate."""
-        # If vLLM computes on the blocks in any case, each of them must get its chance to arrive.
-        must_try_all = self._gate.hides_failed_loads
-        if not must_try_all:
-            self._check_workers(keys)
+        self._check_workers(keys)
         for part in split_batches(sizes, self._batch_bytes):
-            if self._state.is_open and not must_try_all:
+            if self._state.is_open:
                 self._state.count("load", "skipped")
             elif self._copy_batch("load", keys, part, copy):
                 continue
             self._gate.record_failed_load()
-            if must_try_all and keys[part.stop :]:
-                # The rest is one call, because each further batch could wait for the client's whole timeout.
-                with contextlib.suppress(Exception):
-                    copy(slice(part.stop, None))
             return keys[part.start :]
         self._breaker.record_success("load")
         return []

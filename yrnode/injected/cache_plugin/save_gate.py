@@ -18,12 +18,10 @@ number of each step, and that of the last processed one:
     9      7           has failed the affected requests of 7 and 8,      all save again
                        and emptied its prefix cache
 
-Three cases close the gate for longer:
+Two cases close the gate for longer:
 
 - While saves of earlier steps still run, a worker keeps its old `processed_step`, as they may have corrupted blocks.
 - Workers on several nodes cannot see each other's marks, so they mark every step that has a synchronous load.
-- If vLLM hides failed loads from the scheduler, `processed_step` stays 0. One failure then stops all saves until the
-  rank restarts.
 """
 
 from __future__ import annotations
@@ -40,19 +38,13 @@ It is a plain tuple, which a worker without the plug-in can unpickle.
 
 
 class SaveGate:
-    """Decides for one worker whether it may save KV blocks, which a failed load may have corrupted.
+    """Decides for one worker whether it may save KV blocks, which a failed load may have corrupted."""
 
-    `hides_failed_loads`: vLLM does not report a failed load to the scheduler. `suspects_all_loads`: some workers of
-    the engine run on other nodes.
-    """
-
-    def __init__(self, state: SharedState, *, hides_failed_loads: bool, suspects_all_loads: bool) -> None:
-        self.hides_failed_loads = hides_failed_loads
-        state.own.hides_failed_loads = hides_failed_loads
+    def __init__(self, state: SharedState) -> None:
         self._state = state
-        self._suspects_all_loads = suspects_all_loads
         self._step = 1
         self._processed_step = 0
+        self._failed_steps: set[int] = set()
 
     def begin_step(self, metadata: Any, *, is_saving: bool) -> None:
         """Read the step numbers from the scheduler's metadata.
@@ -64,8 +56,6 @@ class SaveGate:
         self._step, processed_step = getattr(metadata, STAMP)
         if not is_saving:
             self._processed_step = processed_step
-        if self._suspects_all_loads and any(each.load_spec and each.load_spec.can_load for each in metadata.requests):
-            self.distrust_step()
 
     def distrust_step(self) -> None:
         """Stop the saves of all workers until the scheduler has processed this step."""
@@ -73,8 +63,15 @@ class SaveGate:
 
     def record_failed_load(self) -> None:
         self.distrust_step()
-        if self.hides_failed_loads:
-            self._state.own.has_hidden_failure = True
+        self._failed_steps.add(self._step)
+
+    @property
+    def has_step_failed(self) -> bool:
+        return self._step in self._failed_steps
+
+    def pop_failed_steps(self) -> list[int]:
+        """Return the steps in which a load has failed since the last call. Another thread may add one meanwhile."""
+        return [self._failed_steps.pop() for _ in range(len(self._failed_steps))]
 
     def may_save(self) -> bool:
-        return self._state.suspect_step <= self._processed_step
+        return not self._state.is_disabled and self._state.suspect_step <= self._processed_step

@@ -6,6 +6,7 @@ cancelled and preempted requests, and the later blocks of all but one of those t
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -14,7 +15,10 @@ from typing import Any
 from yrnode.injected.cache_plugin.patching import disabling_cache_on_error
 from yrnode.injected.cache_plugin.save_gate import STAMP
 from yrnode.injected.cache_plugin.shared_state import SharedState
+from yrnode.injected.cache_plugin.stores import list_loading_requests
 from yrnode.injected.hooks import wrap_method
+
+log = logging.getLogger("vllm.yrnode")
 
 BYPASS_S = 60.0
 """How long a prompt whose load has failed is computed without the external cache, so that its retry succeeds."""
@@ -28,6 +32,7 @@ class Admission:
     request_id: str
     block_ids: list[int]
     first_hash: bytes | None
+    is_loading: bool
 
 
 class SchedulerGuard:
@@ -66,13 +71,15 @@ class SchedulerGuard:
             started = [request.req_id for request in scheduler_output.scheduled_new_reqs]
             # vLLM 0.35 schedules a resumed request as a new one.
             resumed = getattr(scheduler_output.scheduled_cached_reqs, "resumed_req_ids", ())
-            self._admissions += map(self._describe_admission, (*started, *resumed))
+            loading = list_loading_requests(metadata)
+            self._admissions += (self._describe_admission(each, each in loading) for each in (*started, *resumed))
         return metadata
 
-    def _describe_admission(self, request_id: str) -> Admission:
+    def _describe_admission(self, request_id: str, is_loading: bool) -> Admission:
+        # With several KV cache groups, the store reports no blocks but the step.
         block_ids = self._scheduler.kv_cache_manager.get_block_ids(request_id)[0]
         hashes = self._scheduler.requests[request_id].block_hashes
-        return Admission(self._step, request_id, list(block_ids), hashes[0] if hashes else None)
+        return Admission(self._step, request_id, list(block_ids), hashes[0] if hashes else None, is_loading)
 
     def _end_step(self, update: Callable[..., Any], scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
         outputs = update(scheduler_output, *args, **kwargs)
@@ -87,19 +94,23 @@ class SchedulerGuard:
         """Handle a failed load, and return the requests whose output of this step is dropped.
 
         If steps may have computed on the invalid blocks, this empties the prefix cache and fails the affected
-        requests.
+        requests. A negative ID is the number of a step, in which any load may have failed (`connector_guard.py`).
         """
         scheduler = self._scheduler
+        failed_steps = {-each for each in invalid_block_ids if each < 0}
+        block_ids = {each for each in invalid_block_ids if each >= 0}
         # It is empty after an asynchronous load, on which nothing has been computed yet.
-        corrupted = find_corrupted_requests(self._admissions, invalid_block_ids)
-        if corrupted:
+        corrupted = find_corrupted_requests(self._admissions, block_ids, failed_steps)
+        if corrupted or failed_steps:
             # vLLM cannot rewind a request whose steps have run, so `recompute` would give it a wrong response.
             scheduler.recompute_kv_load_failures = False
             # An error here must end the engine, since it would otherwise reuse corrupted blocks.
             manager = scheduler.kv_cache_manager
             manager.evict_blocks(set(range(len(manager.block_pool.blocks))))
-        failed = handle(invalid_block_ids, *args, **kwargs)
+        failed = handle(block_ids, *args, **kwargs) if block_ids else set()
         failed |= {request.request_id for request in self._list_unfinished(corrupted)}
+        if failed_steps:
+            log.error("yrnode: a load from the external cache has failed, so these requests fail: %s", sorted(failed))
         with disabling_cache_on_error(self._state):
             self._bypass_cache(self._list_unfinished(failed | scheduler.failed_recving_kv_req_ids))
         return failed
@@ -134,10 +145,16 @@ class SchedulerGuard:
         return bytes(request.block_hashes[-1])
 
 
-def find_corrupted_requests(admissions: list[Admission], invalid_block_ids: set[int]) -> set[str]:
-    """Return the requests that have an invalid block, or the same first block as such a request.
+def find_corrupted_requests(
+    admissions: list[Admission], invalid_block_ids: set[int], failed_steps: set[int]
+) -> set[str]:
+    """Return the requests whose load may have failed, and those with the same first block as such a request.
 
     The latter may have reused blocks that were computed from the invalid ones.
     """
-    prefixes = {each.first_hash for each in admissions if not invalid_block_ids.isdisjoint(each.block_ids)}
+    prefixes = {
+        each.first_hash
+        for each in admissions
+        if (each.is_loading and each.step in failed_steps) or not invalid_block_ids.isdisjoint(each.block_ids)
+    }
     return {each.request_id for each in admissions if each.first_hash in prefixes}

@@ -10,6 +10,7 @@ import mmap
 import os
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal, TypeVar
 
@@ -38,7 +39,7 @@ class Slot(ctypes.Structure):
         ("save", SlotCounts),
         ("is_open", ctypes.c_uint64),
         ("is_disabled", ctypes.c_bool),  # Then `defect` has the reason.
-        ("hides_failed_loads", ctypes.c_bool),
+        ("hides_failed_loads", ctypes.c_bool),  # Delete in 0.8.0, with the next: only ranks of 0.6.0 set them.
         ("has_hidden_failure", ctypes.c_bool),
         ("openings", ctypes.c_uint64),
         ("suspect_step", ctypes.c_uint64),  # The latest step whose load has failed, or may have.
@@ -49,8 +50,8 @@ class Slot(ctypes.Structure):
 
 
 class SharedState:
-    def __init__(self, path: Path, slot_count: int, own_index: int) -> None:
-        self._slots = map_slots(path, Slot, slot_count)
+    def __init__(self, slots: Sequence[Slot], own_index: int) -> None:
+        self._slots = slots
         self.own = self._slots[own_index]
         # The slot may be that of a replaced worker, whose probe has ended with it.
         self.own.is_open = False
@@ -59,6 +60,10 @@ class SharedState:
     @property
     def is_open(self) -> bool:
         return any(slot.is_open or slot.is_disabled for slot in self._slots)
+
+    @property
+    def is_disabled(self) -> bool:
+        return any(slot.is_disabled for slot in self._slots)
 
     @property
     def suspect_step(self) -> int:
@@ -73,12 +78,10 @@ class SharedState:
         self.own.error = _encode(text)
         self.own.error_at_ns = time.monotonic_ns()
 
-    def record_defect(self, text: str) -> None:
-        self.own.defect = self.own.defect or _encode(text)
-
     def disable_cache(self, reason: str) -> None:
         """Open the breaker until the rank restarts, because a failed load could no longer be contained."""
-        self.record_defect(f"{reason}, so the rank serves without the external cache until it restarts")
+        defect = f"{reason}, so the rank serves without the external cache until it restarts"
+        self.own.defect = self.own.defect or _encode(defect)
         self.own.is_disabled = True
 
 

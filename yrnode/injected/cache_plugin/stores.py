@@ -1,9 +1,7 @@
-"""The KV connectors that get the circuit breaker, and how they differ."""
+"""The KV connectors that the plug-in guards, and how they differ."""
 
 from __future__ import annotations
 
-import importlib
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -20,27 +18,14 @@ CPU_STORE_MODULE = "yrnode_cpu_store"
 
 @dataclass(frozen=True)
 class StoreConnector:
-    """Describes a KV connector to patch: its class, and the class of the client that its constructor creates."""
+    """Describes a KV connector to patch: its class, and the class of its client for the datasystem."""
 
     module: str
     name: str
     client_module: str
     client_name: str
-    hides_failed_loads: Callable[[Any, dict[str, Any], Any], bool]
-    """Returns whether vLLM would compute on the blocks of a failed load, without reporting that to its scheduler.
-
-    Its arguments are the connector, its extra configuration, and the configuration of the KV cache.
-    """
     is_saving: Callable[[Any], bool]
     """Returns whether the connector still saves blocks of earlier steps."""
-
-
-def _ascend_hides_failed_loads(connector: Any, extra: dict[str, Any], kv_cache_config: Any) -> bool:
-    backend = importlib.import_module(BACKEND_MODULE).YuanrongBackend
-    # Before 0.23, a load returns nothing.
-    if "list" not in str(inspect.signature(backend.get).return_annotation) or extra.get("use_layerwise"):
-        return True
-    return len(kv_cache_config.kv_cache_groups) > 1 and not extra.get("load_async")
 
 
 def _is_ascend_saving(connector: Any) -> bool:
@@ -54,7 +39,6 @@ STORES = (
         name="AscendStoreConnector",
         client_module=SDK_MODULE,
         client_name="HeteroClient",
-        hides_failed_loads=_ascend_hides_failed_loads,
         is_saving=_is_ascend_saving,
     ),
     StoreConnector(
@@ -62,7 +46,24 @@ STORES = (
         name="CpuStoreConnector",
         client_module=CPU_STORE_MODULE,
         client_name="HostMemoryClient",
-        hides_failed_loads=lambda *_: False,
         is_saving=lambda _: False,
     ),
 )
+
+
+def loads_in_background(connector: Any) -> bool:
+    """Return whether the connector is vllm-ascend's store, and no step computes on a load before it has ended."""
+    side = getattr(connector, "connector_worker", None) or getattr(connector, "connector_scheduler", None)
+    is_store = type(connector).__module__ == CONNECTOR_MODULE
+    return is_store and bool(getattr(side, "load_async", False)) and not connector.use_layerwise
+
+
+def reloads_own_blocks(connector: Any) -> bool:
+    """Return whether the pool has the only copy of a running request's blocks, so that each step loads them."""
+    return bool(getattr(getattr(connector, "connector_worker", None), "layerwise_offload", False))
+
+
+def list_loading_requests(metadata: Any) -> list[str]:
+    """Return the IDs of the requests for which a step of vllm-ascend's store loads blocks."""
+    loads = ((each, getattr(each, "load_spec", None)) for each in metadata.requests)
+    return [request.req_id for request, load in loads if load and load.can_load]

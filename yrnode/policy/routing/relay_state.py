@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import DeadlyRequest
-from yrnode.model.known_errors import PROCESS_DIED, is_victim
+from yrnode.model.known_errors import CACHE_COPY, PROCESS_DIED, is_victim
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, Desired
@@ -20,6 +20,8 @@ from yrnode.policy.routing.stage_pairs import pair_stages
 from yrnode.relay.protocol.messages import GroupVersion, RelayClusterState, RemovalCause, RemovedBackend
 
 _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
+_NOT_OF_REQUESTS = ("", PROCESS_DIED.name, CACHE_COPY.name)
+"""The errors for which no request is suspected."""
 
 
 def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
@@ -144,9 +146,7 @@ def _classify_end(name: str, record: GroupRecord) -> RemovalCause:
 
 
 def _has_raised(cause: Cause) -> bool:
-    return (
-        cause.reason in _MAY_BE_RAISED and cause.error not in ("", PROCESS_DIED.name) and not is_victim(cause.error)
-    )
+    return cause.reason in _MAY_BE_RAISED and cause.error not in _NOT_OF_REQUESTS and not is_victim(cause.error)
 
 
 def _list_backends(name: str, snapshot: Snapshot) -> list[BackendStatus]:

@@ -3,7 +3,7 @@
 import ctypes
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,10 @@ class TransferEngine:
     """Like the real one, it reads the memory of prefill's worker, whether or not that still holds the blocks."""
 
     copies_blocks = False  # Set by the worker.
+    on_register: Callable[[int, int], int] | None = None  # Set by Mooncake's store, which has an engine of its own.
+
+    def register_memory(self, address: int, size: int, *args: Any, **kwargs: Any) -> int:
+        return TransferEngine.on_register(address, size) if TransferEngine.on_register else 0
 
     def get_rpc_port(self) -> int:
         """The connector only passes it on to the reader, which needs the process."""

@@ -1,4 +1,7 @@
-"""Put `cache_plugin/` into a rank that uses the datasystem, and read what it reports."""
+"""Put `cache_plugin/` into each rank, and read what it reports.
+
+A rank without a store gets it too, because a wrapper of `vllm` may add one.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any
 
+from yrnode.config.arguments import format_arguments
 from yrnode.config.datasystem import CircuitBreaker
 from yrnode.injected import cache_plugin
 from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
@@ -17,13 +21,17 @@ from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCou
 from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.vllm.spec.cache_use import list_rank_connectors
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
 _MAX_STATE_BYTES = 1 << 20
 
 
-def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path) -> ComponentSpec:
+def add_cache_plugin(
+    spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path, args: Mapping[str, Any]
+) -> ComponentSpec:
+    """Return the rank's spec with the plug-in. `args`: the flags that vLLM uses."""
     if FAKE_MODULE in spec.program:
         return spec
     settings = Settings(
@@ -33,7 +41,8 @@ def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path
         batch_bytes=breaker.batch_size,
         directory=str(run_dir),
     )
-    return replace(spec, cache_plugin=asdict(settings))
+    has_store = any(connector.is_guarded for connector in list_rank_connectors(format_arguments(args)))
+    return replace(spec, cache_plugin=asdict(settings), expects_breaker=breaker.enabled and has_store)
 
 
 def get_plugin_dir(spec: ComponentSpec) -> Path:

@@ -52,7 +52,7 @@ from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ran
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.api_key import move_api_key
 from yrnode.programs.vllm.spec.cache_breaker import add_cache_plugin
-from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_datasystem, uses_external_cache
+from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_external_cache
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
@@ -138,8 +138,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     )
     if layout.resumes_streams(cluster, server.group) and not rust_frontend.replaces_middleware(cluster, server, env):
         spec = add_resumption(spec, group.model, args, run_dir)
-    if uses_datasystem(format_arguments(args)):
-        spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir)
+    spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir, args)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
 
 
