@@ -27,6 +27,7 @@ REMOTE_ROUTER = {"nodes.d.address": "10.0.0.4", "router.node": "d"}
 FEW_NPUS = Finding.blocker("NPUs", "7 devices")
 NO_MODEL = Finding.start_blocker("models", "/old does not exist")
 NO_NEW_MODEL = Finding.start_blocker("models", "/new does not exist")
+REFUSED = replace(Finding.start_blocker("known faults", "it is wrong"), refused_target="serve")
 
 
 def inspect(*findings, driver="25"):
@@ -66,6 +67,7 @@ def create_site(status, /, **of_c):
         (inspect(FEW_NPUS), inspect(FEW_NPUS), {"successor": object()}, "warning"),
         (inspect(NO_MODEL), inspect(NO_MODEL), {"successor": object()}, "blocker"),
         (inspect(), inspect(FEW_NPUS), {}, "blocker"),
+        (inspect(REFUSED.as_warning("it has served")), inspect(REFUSED), {}, "blocker"),
         (inspect(NO_MODEL), inspect(NO_NEW_MODEL), {}, "blocker"),
         (inspect(), inspect(driver="24"), {}, "blocker"),
         (inspect(FEW_NPUS), inspect(FEW_NPUS), {"status": None}, "blocker"),
