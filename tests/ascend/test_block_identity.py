@@ -45,15 +45,37 @@ HIDDEN = {
 }
 """The flags and variables that a wrapper of `vllm` adds."""
 LOAD_SUBDIRECTORY = """
-import sys
 from vllm.config import LoadConfig
 from vllm.plugins import load_general_plugins
 load_general_plugins()
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 from yrnode_cache.loaded_weights import read_loaded_directories
 for subfolder in (None, "encoder"):
-    DefaultModelLoader(LoadConfig())._prepare_weights(sys.argv[1], subfolder, None, True, None)
+    DefaultModelLoader(LoadConfig())._prepare_weights("model", subfolder, None, True, None)
 print([path.name for path, _ in read_loaded_directories(".")])
+"""
+HASH_ADAPTER = """
+from pathlib import Path
+from types import SimpleNamespace
+from vllm.config import LoRAConfig
+from vllm.lora.request import LoRARequest
+from vllm.sampling_params import SamplingParams
+from vllm.utils.hashing import sha256
+from vllm.v1.core import kv_cache_utils as hashes
+from vllm.v1.request import Request
+from yrnode_cache.adapter_keys import AdapterKeys
+executor = SimpleNamespace(add_lora=lambda adapter: True)
+AdapterKeys(LoRAConfig()).attach(executor, hashes)
+hashes.init_none_hash(sha256)
+adapter = LoRARequest("sql", 1, "adapter")
+found = []
+for weights in "112":
+    Path("adapter/model.safetensors").write_text(weights)
+    executor.add_lora(adapter)
+    hasher = hashes.get_request_block_hasher(4, sha256)
+    request = Request("r", [1] * 5, SamplingParams(), None, lora_request=adapter, block_hasher=hasher)
+    found += request.block_hashes
+print([each == found[0] for each in found])
 """
 
 
@@ -85,9 +107,20 @@ def test_only_settings_that_change_the_blocks_separate_ranks(lab, tmp_path):
         assert results[name]["blocks"] != reference, name
 
 
+def run_with_plugin(lab, directory, code, files):
+    """Return the last line of the output."""
+    write_package_files(directory, files | build_plugin_files(vars(PROBE_SETTINGS)))
+    words = [lab.python, "-c", code]
+    output = subprocess.check_output(words, cwd=directory, env=build_env(), text=True, timeout=scale(180))
+    return output.splitlines()[-1]
+
+
 def test_the_loader_reports_the_subdirectories_that_it_reads(lab, tmp_path):
     files = {f"model/{folder}/model.safetensors": "1" for folder in (".", "encoder", "checkpoint-7")}
-    write_package_files(tmp_path, files | build_plugin_files(vars(PROBE_SETTINGS)))
-    words = [lab.python, "-c", LOAD_SUBDIRECTORY, tmp_path / "model"]
-    output = subprocess.check_output(words, cwd=tmp_path, env=build_env(), text=True, timeout=scale(180))
-    assert output.splitlines()[-1] == "['encoder']"
+    assert run_with_plugin(lab, tmp_path, LOAD_SUBDIRECTORY, files) == "['encoder']"
+
+
+def test_another_adapter_under_the_same_name_gets_other_hashes(lab, tmp_path):
+    assert (
+        run_with_plugin(lab, tmp_path, HASH_ADAPTER, {"adapter/adapter_config.json": "{}"}) == "[True, True, False]"
+    )

@@ -42,7 +42,11 @@ class AdapterKeys:
         if known not in self._identities:
             # The workers load it for this request.
             self._identities[known] = self._identify(adapter)
-        return [*keys, self._identities[known]]
+        identity = self._identities[known]
+        if keys and isinstance(keys[-1], tuple):
+            # Since 0.35, a key has a tag, and KV events publish only the name that follows it.
+            return [*keys[:-1], (*keys[-1], identity)]
+        return [*keys, identity]
 
     def _identify(self, adapter: Any) -> str:
         try:
