@@ -1,7 +1,7 @@
 """The releases that `known_faults.py` refuses have these faults, and the others do not.
 
-The real methods run with mocks below them, because the lab replaces the device's worker. test_failed_transfers.py
-shows the fault of MooncakeConnectorV1.
+The methods of a worker run with mocks below them, because the lab replaces the device's worker.
+test_failed_transfers.py shows the fault of MooncakeConnectorV1.
 """
 
 import __future__
@@ -12,7 +12,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from yrnode.programs.vllm.preflight.known_faults import ASYNCHRONOUS_PIPELINE, C8_CACHE
+from tests.support.ascend import render
+from tests.support.cluster_file import ClusterFile
+from yrnode.programs.vllm.preflight.known_faults import ASYNCHRONOUS_PIPELINE, C8_CACHE, LAYERWISE_DATASYSTEM
 
 pytestmark = [pytest.mark.ascend, pytest.mark.foreign]
 
@@ -56,3 +58,16 @@ def test_a_store_keeps_the_sampled_tokens_from_the_earlier_stages(lab, has_store
     sample_tokens(runner, None)
     is_skipped = not runner._pp_receive_prev_sampled_token_ids_to_input_batch.called
     assert is_skipped is (has_store and ASYNCHRONOUS_PIPELINE.is_in_release(lab.release))
+
+
+@pytest.mark.releases("0.35.0rc1")
+@pytest.mark.timeout(600)
+def test_the_store_rejects_the_datasystem_with_use_layerwise(lab, tmp_path):
+    assert LAYERWISE_DATASYSTEM.is_in_release(lab.release)
+    store = {"ascend_store": {"extra": {"use_layerwise": True}}}
+    group = {"ranks": {"n0": 1}, "model": "/model", "kv_connector": store}
+    file = ClusterFile(cluster="c", nodes={"n0": {"address": "10.0.0.1"}}, groups={"serve": group})
+    (tmp_path / "cluster.yaml").write_text(str(file))
+    (result,) = lab.probe([render(tmp_path / "cluster.yaml", tmp_path)], level=2)
+    assert result["passed"] == 1
+    assert "does not support layerwise" in result["error"]

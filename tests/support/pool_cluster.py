@@ -41,7 +41,7 @@ def _configure_mooncake(directory, segment_size):
     }
 
 
-def _configure_memcache(directory):
+def configure_memcache(directory):
     (directory / "local.conf").write_text("ock.mmc.local_service.protocol = device_rdma\n")
     return {"env.ASCEND_LAB_MEMCACHE": str(directory), "env.MMC_LOCAL_CONFIG_PATH": str(directory / "local.conf")}
 
@@ -52,7 +52,7 @@ def pool_cluster(lab, backend, changes=None, *, model="glm5", extra=None, segmen
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         is_mooncake = backend == "mooncake"
-        pool = _configure_mooncake(directory, segment_size) if is_mooncake else _configure_memcache(directory)
+        pool = _configure_mooncake(directory, segment_size) if is_mooncake else configure_memcache(directory)
         for group in "ab":
             pool[f"groups.{group}.model"] = str(lab.get_model(model))
             pool[f"groups.{group}.kv_connector"] = {"ascend_store": {"backend": backend, "extra": extra or {}}}

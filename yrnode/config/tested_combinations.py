@@ -119,7 +119,8 @@ def find_gap(combination: Combination) -> Gap | None:
         return Gap(combination)
     series = parse_series(combination.release)
     on_release = [row for row in rows if not series or series in map(parse_series, row.releases)]
-    nearest = max(on_release or rows, key=lambda row: len(row.traits))
+    # Of two rows that are equally near, the one that keeps the model leaves a setting to change.
+    nearest = max(on_release or rows, key=lambda row: (len(row.traits), Trait.HYBRID_MODEL in row.traits))
     traits = tuple(trait for trait in Trait if trait in combination.traits and trait not in nearest.traits)
     if not on_release:
         return Gap(combination, traits, tuple(nearest.releases))

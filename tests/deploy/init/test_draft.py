@@ -119,7 +119,6 @@ def test_a_model_of_unknown_size_gets_the_cache_without_a_figure():
         ({"words": "-pp 2"}, "pipeline parallelism"),
         ({"words": "--runner pooling"}, "pooling model"),
         ({"config": {"architectures": ["XLMRobertaForSequenceClassification"]}}, "pooling model"),
-        ({"config": {"linear_conv_kernel_dim": 4}}, "hybrid model"),
         ({"release": "0.18.0"}, "on vllm-ascend 0.18.0"),
     ],
 )
@@ -174,6 +173,12 @@ def test_replicas_load_asynchronously_only_where_that_is_tested(changes, is_asyn
     cluster, _ = draft_replicas(**changes)
     stores = [store for setup in list_cluster_setups(cluster) for store in setup.connectors]
     assert [store.extra.get("load_async", False) for store in stores] == [is_async] * 3
+
+
+def test_a_hybrid_model_gets_the_cache_with_synchronous_loads_and_no_warning():
+    cluster, notes = draft_replicas(config={"layer_types": ["sliding_attention", "full_attention"]}, release="0.35.0")
+    stores = [store for setup in list_cluster_setups(cluster) for store in setup.connectors]
+    assert ([store.extra.get("load_async", False) for store in stores], notes) == ([False] * 3, [])
 
 
 def test_hosts_with_different_releases_load_synchronously():

@@ -23,7 +23,12 @@ from tests.support.revisions import apply_changes, change_file, get_target, run_
 from tests.support.waiting import scale
 from yrnode.programs.host_checks import evaluate_start, find_revision_problem
 from yrnode.programs.vllm.preflight import known_faults
-from yrnode.programs.vllm.preflight.known_faults import ASYNCHRONOUS_PIPELINE, C8_CACHE, HYBRID_ON_V1
+from yrnode.programs.vllm.preflight.known_faults import (
+    ASYNCHRONOUS_PIPELINE,
+    C8_CACHE,
+    HYBRID_ON_V1,
+    LAYERWISE_DATASYSTEM,
+)
 
 CONFIG = json.dumps({"model_type": "qwen3"})
 HYBRID = {"config.json": json.dumps({"layer_types": ["sliding_attention", "full_attention"]})}
@@ -36,6 +41,10 @@ PIPELINE = {"pipeline-parallel-size": 2}
 
 def with_connector(name, role, **flags):
     return {"args": {"kv-transfer-config": {"kv_connector": name, "kv_role": role}, **flags}}
+
+
+def with_layerwise(backend):
+    return {"kv_connector": {"ascend_store": {"backend": backend, "extra": {"use_layerwise": True}}}}
 
 
 DECODE = with_connector("MooncakeConnectorV1", "kv_consumer")
@@ -73,6 +82,9 @@ def create_node(tmp_path, monkeypatch):
         (with_connector("MooncakeLayerwiseConnector", "kv_producer"), C8, "0.35.0rc1", None),
         ({}, C8, "0.35.0rc1", None),
         (STORE, {}, "0.18.0", None),
+        (with_layerwise("yuanrong"), {}, "0.35.0rc1", LAYERWISE_DATASYSTEM),
+        (with_layerwise("yuanrong"), {}, "0.23.0", None),
+        (with_layerwise("memcache"), {}, "0.35.0rc1", None),
     ],
 )
 def test_what_is_refused(create_node, group, files, release, fault):

@@ -17,6 +17,7 @@ from yrnode.programs.vllm.preflight.untested_connectors import warn_of_untested
 
 PREFIX = "not tested, so responses may be wrong: "
 DATASYSTEM = "the yuanrong store"
+MOONCAKE_ON_0_17 = "the mooncake store on vllm-ascend 0.17.0"
 RECOMPUTE = {"kv_load_failure_policy": "recompute"}
 STORE = {
     "kv_connector": "AscendStoreConnector",
@@ -96,7 +97,7 @@ def test_recompute_is_named_only_for_a_transfer(tmp_path, group, is_named):
     ],
 )
 def test_unsafe_settings_are_also_named_with_another_store(tmp_path, group, cure):
-    group["kv_connector"]["ascend_store"]["backend"] = "mooncake"
+    group["kv_connector"]["ascend_store"]["backend"] = "memcache"
     assert check_replica(tmp_path, group).advice.startswith(f"{cure}; ")
 
 
@@ -125,9 +126,7 @@ def test_the_config_file_counts_unless_a_flag_overrides_it(tmp_path):
         (with_store(), {}, "0.28.0", f"{DATASYSTEM} on vllm-ascend 0.28.0", False),
         (with_store(), {}, "1.0.0", f"{DATASYSTEM} on vllm-ascend 1.0.0", False),
         (with_store(use_layerwise=True), {}, "0.23.0", f"{DATASYSTEM} with use_layerwise", False),
-        (with_store(), HYBRID, "0.23.0", f"{DATASYSTEM} with a hybrid model", True),
-        (with_store(), HYBRID, "", f"{DATASYSTEM} with a hybrid model", True),
-        (with_store(), HYBRID, "0.36.0", f"{DATASYSTEM} with a hybrid model on vllm-ascend 0.36.0", True),
+        (with_store(), HYBRID, "0.36.0", f"{DATASYSTEM} on vllm-ascend 0.36.0", False),
         (with_store(), EMBEDDING, "0.35.0rc1", f"{DATASYSTEM} with a pooling model (embedding, reranking)", True),
         (
             with_store() | {"args": {"pipeline-parallel-size": 2}},
@@ -140,7 +139,7 @@ def test_the_config_file_counts_unless_a_flag_overrides_it(tmp_path):
             "the memcache store",
             True,
         ),
-        (with_flag(STORE | {"kv_connector_extra_config": {}}), {}, "0.35.0", "the mooncake store", True),
+        (with_flag(STORE | {"kv_connector_extra_config": {}}), {}, "0.17.0", MOONCAKE_ON_0_17, True),
         (with_flag(STORE | {"kv_connector": "UCMConnector"}), {}, "0.23.0", "UCMConnector", False),
         (with_flag({"kv_connector": "Own", "kv_role": "kv_consumer"}), {}, "", "Own", False),
     ],
@@ -151,8 +150,9 @@ def test_what_is_not_tested(tmp_path, group, model, release, subject, advises_ag
 
 
 @pytest.mark.parametrize("release", ["0.23.0.post1", "0.35.0rc1"])
-def test_asynchronous_loads_do_not_make_a_hybrid_model_tested(tmp_path, release):
-    assert "with a hybrid model" in check_replica(tmp_path, with_store(load_async=True), HYBRID, release).message
+def test_asynchronous_loads_and_a_hybrid_model_are_not_tested_together(tmp_path, release):
+    warning = check_replica(tmp_path, with_store(load_async=True), HYBRID, release)
+    assert (warning.advice, warning.advises_against_cache) == ("remove load_async", False)
 
 
 @pytest.mark.parametrize(
@@ -162,6 +162,8 @@ def test_asynchronous_loads_do_not_make_a_hybrid_model_tested(tmp_path, release)
         (with_store(load_async=True), {}, "0.23.0.post1"),
         (with_store() | {"args": {"disable_hybrid_kv_cache_manager": True}}, HYBRID, "0.23.0"),
         ({}, HYBRID, "0.18.0"),
+        (with_store(), HYBRID, "0.35.0rc1"),
+        (with_flag(STORE | {"kv_connector_extra_config": {}}), HYBRID, "0.35.0"),
         ({"args": {"pipeline-parallel-size": 2}}, EMBEDDING, "0.23.0"),
     ],
 )
@@ -203,7 +205,8 @@ PROXY = "kind: ascend-proxy, script: /proxy.py"
         (V1, {"env": {"VLLM_PLUGINS": "ascend"}}, ""),
         (V1, {"release": "0.19.1"}, "MooncakeConnectorV1 on vllm-ascend 0.19.1"),
         (V1 | {"extra": RECOMPUTE}, {}, "MooncakeConnectorV1 with kv_load_failure_policy: recompute (group d)"),
-        (V1 | {"ascend_store": {"backend": "mooncake"}}, {}, "the mooncake store (group p)"),
+        (V1 | {"ascend_store": {"backend": "mooncake"}}, {}, ""),
+        (V1 | {"ascend_store": {"backend": "memcache"}}, {}, "the memcache store (group p)"),
         (
             V1 | {"ascend_store": {"extra": {"load_async": True}}},
             *({}, f"{DATASYSTEM} with load_async in prefill or decode (group p)"),
@@ -238,9 +241,7 @@ def test_groups_are_named_only_if_they_differ(tmp_path):
         return get_subject(find_warning(tmp_path, text, "0.23.0"))
 
     assert check_groups("memcache", "memcache") == "the memcache store"
-    assert check_groups("memcache", "yuanrong", "mooncake", "memcache") == (
-        "the memcache store (groups g0, g3), and the mooncake store (group g2)"
-    )
+    assert check_groups("memcache", "yuanrong", "mooncake", "memcache") == "the memcache store (groups g0, g3)"
 
 
 @pytest.mark.parametrize(

@@ -79,6 +79,10 @@ def _has_c8_cache(rank: _Rank) -> bool:
     return rank.model.has_c8_cache and rank.is_mistaken_for_prefill
 
 
+def _has_layerwise_datasystem(rank: _Rank) -> bool:
+    return any(store.uses_datasystem and store.extra.get("use_layerwise") for store in rank.setup.connectors)
+
+
 HYBRID_ON_V1 = KnownFault(
     "MooncakeConnectorV1 with a hybrid model",
     ("0.26", "0.30"),
@@ -100,7 +104,14 @@ C8_CACHE = KnownFault(
     "remove the connector, or use weights without C8",
     _has_c8_cache,
 )
-KNOWN_FAULTS = (HYBRID_ON_V1, ASYNCHRONOUS_PIPELINE, C8_CACHE)
+LAYERWISE_DATASYSTEM = KnownFault(
+    "the datasystem with use_layerwise",
+    ("0.35",),
+    "the store rejects that after the weights have been loaded",
+    "remove use_layerwise",
+    _has_layerwise_datasystem,
+)
+KNOWN_FAULTS = (HYBRID_ON_V1, LAYERWISE_DATASYSTEM, ASYNCHRONOUS_PIPELINE, C8_CACHE)
 
 
 def check_known_faults(context: PreflightContext) -> list[Finding]:
