@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import shutil
 
 from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import build_group
@@ -11,8 +12,11 @@ from tests.support.relayed_node import STAGES, relayed
 from tests.support.stage_faults import CHECKS
 from tests.support.streams import TEXT
 from tests.support.text_client import build_body
+from yrnode.injected.middleware import handoff_terms
 
 V1, V2, HYBRID = "MooncakeConnectorV1", "MooncakeConnectorV2", "MooncakeHybridConnector"
+PREFILL = "rank/prefill/0"
+OWN_ROUTER = {**STAGES, "kind": "command", "relay": False}
 FAILED_TRANSFER = "Mooncake (KV )?transfer failed for"
 """The connectors log this in the worker that has failed."""
 
@@ -30,8 +34,12 @@ def running_stages(
     step_s=0.01,
     decode=None,
     env=None,
+    router=STAGES,
 ):
-    """`faults`: the directory for the lab's faults. `decode`: further flags of that rank. `env`: for both."""
+    """`faults`: the directory for the lab's faults. `decode`: further flags of that rank. `env`: for both.
+
+    `router`: as for `relayed`.
+    """
     env = RANK_ENV | lab.quick_env | lab.device_env | (env or {})
     env |= {"ASCEND_LAB_FAULTS": faults, "ASCEND_LAB_STEP_SECONDS": str(step_s), "OMP_NUM_THREADS": "1"}
 
@@ -55,7 +63,7 @@ def running_stages(
     # The starting ranks take the CPU from the cache worker.
     cache = {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"} if has_store else {}
     programs = {"vllm": lab.vllm, "python": lab.python}
-    with relayed(groups, STAGES, programs, cache=has_store, checks=CHECKS, **cache) as node:
+    with relayed(groups, router, programs, cache=has_store, checks=CHECKS, **cache) as node:
         try:
             node.wait("serving", lambda: _is_serving(node), 600)
             yield node
@@ -67,6 +75,30 @@ def running_stages(
                 print(*re.findall(r".*KV cache usage.*", log.read_text(errors="replace"))[-20:], sep="\n")
             print("--- the daemon", node.output.read_text(errors="replace")[-6000:], sep="\n")
             raise
+
+
+def copy_model(lab, directory):
+    """Return a model whose weights `replace_weights` may change."""
+    model = shutil.copytree(lab.get_model(), directory / "model")
+    _write_weights(model, 1)
+    return model
+
+
+def replace_weights(node, model):
+    """Write a fine-tune of the same size, and wait until prefill alone has restarted with it."""
+
+    def has_restarted():
+        return node.pids().get(PREFILL) not in (None, before) and node.component(PREFILL)["state"] == "ready"
+
+    before = node.pids()[PREFILL]
+    _write_weights(model, 2)
+    node.cli("restart", "prefill", "--yes")
+    node.wait("the new prefill rank", has_restarted, 600)
+
+
+def _write_weights(model, version):
+    header = b'{"__metadata__": {"version": "%d"}}' % version
+    (model / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header)
 
 
 def _is_serving(node):
@@ -91,5 +123,7 @@ async def assert_that_foreign_blocks_give_a_wrong_response(prefill, decode):
     body = build_body(TEXT, "b" * 200, 1, kv_transfer_params={"do_remote_decode": True})
     async with prefill.post(TEXT, body) as response:
         blocks = (await response.json())["kv_transfer_params"]
+    # With them, decode would refuse the blocks.
+    del blocks[handoff_terms.KEY]
     reply = await decode.send(TEXT, build_body(TEXT, "c" * 200, 1, kv_transfer_params=blocks))
     assert reply.texts[0] == "X"

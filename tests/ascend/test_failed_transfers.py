@@ -35,11 +35,6 @@ COMBINATIONS = [
     pytest.param(V2, ONE_GROUP, marks=SINCE_0_30),
     pytest.param(V2, SEVERAL_GROUPS, marks=SINCE_0_30),
 ]
-KNOWN_FAULTS = {
-    ("0.23.0.post1", V1, SEVERAL_GROUPS): "after a hit in decode's cache, it skips blocks of the sliding window",
-    ("0.26.0rc1", V1, SEVERAL_GROUPS): "it has the same code as 0.23, and decode also dies in this test",
-    ("0.30.0rc2", V1, SEVERAL_GROUPS): "it skips the same blocks, and its `_get_kernel_block_ids` ends decode",
-}
 
 
 async def fail_transfers(node, *fault_files):
@@ -61,6 +56,8 @@ async def fail_transfers(node, *fault_files):
 
         cached = create_text(3)
         await assert_right_responses([cached + "x"])
+        # Later turns hit decode's cache. Their ends are on both sides of the end of a block.
+        await assert_right_responses([cached + "y" * length for length in (2, 126, 127, 128, 129, 300)])
         for fault in fault_files:
             # One token after whole blocks: prefill of a hybrid model then has its whole prompt cached in a retry.
             shared = create_text(4)
@@ -73,10 +70,8 @@ async def fail_transfers(node, *fault_files):
 
 
 @pytest.mark.parametrize(("connector", "model"), COMBINATIONS)
-async def test_a_failed_transfer_gives_no_wrong_response(lab, connector, model, tmp_path, request):
+async def test_a_failed_transfer_gives_no_wrong_response(lab, connector, model, tmp_path):
     """It fails in both workers of decode, and then only in the second one. Decode dies if it computes a prompt."""
-    if reason := KNOWN_FAULTS.get((lab.release, connector, model)):
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
     (tmp_path / "prompt").write_text("raise")
     with running_stages(lab, tmp_path, connector, model=model, workers=2) as node:
         await fail_transfers(node, tmp_path / "transfer", tmp_path / "transfer.0.1")

@@ -1,4 +1,4 @@
-"""With prefill and decode, the relay prevents a proxy's wrong responses, or `check` and the status warn of them."""
+"""With prefill and decode, the relay prevents the faults of a proxy. `check` and the status warn without it."""
 
 import json
 from dataclasses import replace
@@ -204,8 +204,7 @@ def start_decode_as(two, version):
         (COMMAND | RECOMPUTE | RELAY, []),
         (PROXY | RECOMPUTE, []),
         (PROXY | LAYERWISE, []),
-        (PROXY | LAYERWISE | NESTED, ["layerwise-preemption"]),
-        (PROXY | LAYERWISE | RECOMPUTE, ["layerwise-preemption"]),
+        (PROXY | LAYERWISE | RECOMPUTE, []),
     ],
 )
 def test_check_and_the_status_warn_alike(settings, expected):
@@ -215,19 +214,21 @@ def test_check_and_the_status_warn_alike(settings, expected):
     assert [finding.severity.value for finding in check_proxy(two.loaded[1].cluster)] == ["warning"] * len(expected)
 
 
-@pytest.mark.parametrize(("scheduler", "expected"), [({}, []), (RECOMPUTE, ["unprotected-decode"])])
+@pytest.mark.parametrize(
+    ("scheduler", "expected"), [({}, []), (RECOMPUTE, ["unprotected-decode"]), (NESTED, ["unprotected-decode"])]
+)
 def test_the_status_names_a_decode_group_of_an_earlier_version(scheduler, expected):
     two = TwoRevisions({}, PROXY | scheduler)
     start_decode_as(two, FOURTH_VERSION)
     assert list_notices(two) == expected
 
 
-def test_a_warning_lasts_until_the_router_and_decode_are_rolled_out():
+def test_a_warning_lasts_until_the_router_is_rolled_out():
     two = TwoRevisions(RELAY, COMMAND | RECOMPUTE)
     start_decode_as(two, FIFTH_VERSION)
     assert set(list_notices(two)) == {"pending", "bare-proxy"}
     two.state.revisions = replace(two.state.revisions, router_revision=two.new)
-    assert set(list_notices(two)) == {"pending", "unprotected-decode"}
+    assert set(list_notices(two)) == {"pending"}
 
 
 def test_a_check_of_the_file_alone_warns_and_succeeds(tmp_path, capsys):

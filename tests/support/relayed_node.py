@@ -45,7 +45,10 @@ def build_fake_stage(role, args, **keys):
 
 
 def relayed(groups, router=None, programs=None, relay=None, **keys):
-    """Without `router`, the relay chooses the ranks itself. `keys`: as for `cluster_file`."""
+    """Without `router`, the relay chooses the ranks itself. `keys`: as for `cluster_file`.
+
+    `router` may be a function, which gets the router's port and those of the groups.
+    """
     first = free_everywhere(1, 7 + len(groups))
     ports = range(first + 7, first + 7 + len(groups))
     free_devices = itertools.count()
@@ -53,7 +56,7 @@ def relayed(groups, router=None, programs=None, relay=None, **keys):
     for port, (name, group) in zip(ports, groups.items(), strict=True):
         devices = list(itertools.islice(free_devices, group.get("tensor_parallel", 1)))
         placed[name] = {**group, "ranks": {"n0": 1}, "devices": {"n0": devices}, "port": port}
-    router = router or {"kind": "relay"}
+    router = router(first + 4, *ports) if callable(router) else router or {"kind": "relay"}
     if router == COMMAND:
         argv = [
             sys.executable,

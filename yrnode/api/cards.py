@@ -47,7 +47,7 @@ MAX_OF_ONE_KIND = 3
 _SPARE_NOTICES = ("not-replaced", "replacement-due", "spare-unavailable", "replaced")
 _FAILURE_NOTICES = (
     *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "router-breaker"),
-    *("bare-proxy", "layerwise-preemption", "unprotected-decode"),
+    *("bare-proxy", "unprotected-decode"),
     *("lossy-etcd", "open-etcd", "open-external-etcd", "open-entry"),
 )
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER
-from yrnode.config.proxy_hazards import BARE_PROXY, BARE_PROXY_ADVICE, LAYERWISE_PROXY, LAYERWISE_PROXY_ADVICE
+from yrnode.config.proxy_hazards import BARE_PROXY, BARE_PROXY_ADVICE
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import RejectingSettings
@@ -75,7 +75,6 @@ NOTICES = {
         "yrnode restart router",
     ),
     "bare-proxy": (f"{BARE_PROXY}; {BARE_PROXY_ADVICE}",),
-    "layerwise-preemption": (f"{LAYERWISE_PROXY}; {LAYERWISE_PROXY_ADVICE}",),
     "unprotected-decode": (
         "a preemption on {groups} can give a wrong response with status 200, because the ranks lack the relay's "
         "present middleware; roll out each group, or restart it if no rollout is pending",
@@ -143,9 +142,7 @@ def describe_proxy_hazards(hazards: ProxyHazards, unprotected_groups: Sequence[s
     values = {"groups": _name_nodes(unprotected_groups)}
     if hazards.lacks_relay:
         yield _create_notice("bare-proxy", {}, [])
-    if unprotected_groups and hazards.is_layerwise:
-        yield _create_notice("layerwise-preemption", values, [])
-    elif unprotected_groups and not hazards.lacks_relay:
+    elif unprotected_groups:
         yield _create_notice("unprotected-decode", values, [])
 
 

@@ -1,4 +1,4 @@
-"""When another router than the relay can give wrong responses with prefill and decode, and the warnings of that."""
+"""What another router than the relay mishandles with prefill and decode, and the warning of that."""
 
 import json
 import re
@@ -12,12 +12,10 @@ from yrnode.model.derived import derive_once
 from yrnode.model.rendered import ProxyHazards
 
 BARE_PROXY = (
-    "without a relay, the router can give wrong responses with status 200: to a request with several prompts, "
-    "and after a preemption by the recompute scheduler"
+    "without a relay, a request fails if it has several prompts, if its KV transfer fails, "
+    "or if the recompute scheduler preempts it"
 )
 BARE_PROXY_ADVICE = ADD_RELAY
-LAYERWISE_PROXY = "the layerwise proxy gives a wrong response with status 200 after a preemption on {groups}"
-LAYERWISE_PROXY_ADVICE = "a relay cannot prevent that, so turn off recompute_scheduler_enable"
 _RECOMPUTE_SCHEDULER = re.compile(r'"recompute_scheduler_enable": "?(true|1)', re.IGNORECASE)
 """At any depth, because its place in `additional-config` differs between releases."""
 
@@ -29,7 +27,6 @@ def find_proxy_hazards(cluster: Cluster) -> ProxyHazards:
         return ProxyHazards()
     return ProxyHazards(
         lacks_relay=router.relay is None and router.kind == "command",
-        is_layerwise=router.kind == "layerwise-proxy",
         recomputing_groups=tuple(
             name for name in router.decode_groups if _has_recompute_scheduler(cluster.groups[name])
         ),

@@ -71,7 +71,7 @@ TABLE = (
     TableRow(STORE_CONNECTOR, "mooncake", [Trait.HYBRID_MODEL], _SINCE_0_23, f"{_POOL_LOADS}[mooncake-hybrid]"),
     TableRow(STORE_CONNECTOR, "mooncake", [Trait.ASYNC], ["0.18", *_SINCE_0_23], f"{_POOL_LOADS}[mooncake-async]"),
     TableRow(_V1, "", [], ["0.18", *_SINCE_0_23], f"{_TRANSFERS}[{_V1}-glm5]"),
-    TableRow(_V1, "", [Trait.HYBRID_MODEL], ["0.35"], f"{_TRANSFERS}[{_V1}-hybrid]"),
+    TableRow(_V1, "", [Trait.HYBRID_MODEL], _SINCE_0_23, f"{_TRANSFERS}[{_V1}-hybrid]"),
     TableRow(_HYBRID, "", [], _SINCE_0_23, f"{_TRANSFERS}[{_HYBRID}-glm5]"),
     TableRow(_HYBRID, "", [Trait.HYBRID_MODEL], _SINCE_0_23, f"{_TRANSFERS}[{_HYBRID}-hybrid]"),
     TableRow(_V2, "", [], ["0.30", "0.35"], f"{_TRANSFERS}[{_V2}-glm5]"),

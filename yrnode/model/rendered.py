@@ -38,12 +38,10 @@ RELAY_DIGEST = f"{ROUTER} {RELAY}"
 
 @dataclass(frozen=True)
 class ProxyHazards:
-    """The settings with which a router can give wrong responses with prefill and decode."""
+    """The settings with which a router may mishandle a request to prefill and decode."""
 
     lacks_relay: bool = False
     """It is a custom command, and the file gives it no relay."""
-    is_layerwise: bool = False
-    """The ranks have no middleware, even behind a relay."""
     recomputing_groups: tuple[str, ...] = ()
     """The decode groups that return a preempted request to the router."""
 

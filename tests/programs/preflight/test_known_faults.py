@@ -23,12 +23,7 @@ from tests.support.revisions import apply_changes, change_file, get_target, run_
 from tests.support.waiting import scale
 from yrnode.programs.host_checks import evaluate_start, find_revision_problem
 from yrnode.programs.vllm.preflight import known_faults
-from yrnode.programs.vllm.preflight.known_faults import (
-    ASYNCHRONOUS_PIPELINE,
-    C8_CACHE,
-    HYBRID_ON_V1,
-    LAYERWISE_DATASYSTEM,
-)
+from yrnode.programs.vllm.preflight.known_faults import ASYNCHRONOUS_PIPELINE, C8_CACHE, LAYERWISE_DATASYSTEM
 
 CONFIG = json.dumps({"model_type": "qwen3"})
 HYBRID = {"config.json": json.dumps({"layer_types": ["sliding_attention", "full_attention"]})}
@@ -64,8 +59,7 @@ def create_node(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("group", "files", "release", "fault"),
     [
-        *((DECODE, HYBRID, release, HYBRID_ON_V1) for release in ("0.26.0rc1", "0.30.0.post2")),
-        *((DECODE, HYBRID, release, None) for release in ("0.23.0", "0.28.0", "0.35.0rc1")),
+        *((DECODE, HYBRID, release, None) for release in ("0.23.0", "0.26.0rc1", "0.30.0.post2", "0.35.0rc1")),
         (DECODE, {}, "0.26.0rc1", None),
         (with_connector("MooncakeHybridConnector", "kv_consumer"), HYBRID, "0.26.0rc1", None),
         (STORE | {"args": PIPELINE}, {}, "0.23.0.post1", ASYNCHRONOUS_PIPELINE),
@@ -94,24 +88,24 @@ def test_what_is_refused(create_node, group, files, release, fault):
 
 
 def test_an_unknown_release_only_gets_a_warning(create_node):
-    (finding,) = known_faults.check_known_faults(create_node(DECODE, HYBRID, ""))
+    (finding,) = known_faults.check_known_faults(create_node(STORE, C8, ""))
     assert (finding.severity, finding.refused_target) == ("warning", "")
-    assert "on vllm-ascend 0.26, 0.30" in finding.message
+    assert "on vllm-ascend 0.23, 0.26, 0.30, 0.35" in finding.message
 
 
 def test_a_refusal_stops_a_start_and_a_revision_but_never_explains_a_failure(create_node):
     # The temporary directory is too long for sockets.
-    create = partial(create_node, DECODE, HYBRID, "0.26.0rc1")
+    create = partial(create_node, with_connector("OffloadingConnector", "kv_both"), C8, "0.26.0rc1")
     context = create("warn_only: [directories, ports, programs]")
     (reason,), _ = evaluate_start(context.host, context.specs)
-    assert HYBRID_ON_V1.cure in reason
+    assert C8_CACHE.cure in reason
     assert find_revision_problem(context, context, ()) == reason
-    assert not [line for line in list_start_faults(context) if HYBRID_ON_V1.effect in line]
+    assert not [line for line in list_start_faults(context) if C8_CACHE.effect in line]
     served = replace(context, has_served=lambda target: target == "serve")
     for allowed in (served, create("warn_only: [directories, ports, programs, known faults]")):
         reasons, warnings = evaluate_start(allowed.host, allowed.specs, has_served=allowed.has_served)
         assert (reasons, find_revision_problem(allowed, None, ())) == ([], "")
-        assert [line for line in warnings if HYBRID_ON_V1.effect in line]
+        assert [line for line in warnings if C8_CACHE.effect in line]
 
 
 def create_faulty_file(directory):

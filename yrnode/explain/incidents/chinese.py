@@ -124,12 +124,8 @@ NOTICES_ZH = {
     "router-breaker": "{nodes} 上的路由仍启用熔断器，少量异常请求即可阻塞所有客户端；请在相应节点上重启路由。",
     "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.guard 并上线。",
     "bare-proxy": (
-        "未启用中继：请求包含多个提示词或被重计算调度器抢占时，路由可能以状态码 200 返回错误内容；"
+        "未启用中继：请求包含多个提示词、KV 传输失败或被重计算调度器抢占时，该请求会失败；"
         "请让该命令改用 127.0.0.1 的其他端口，并将其设为 router.relay.router_port。"
-    ),
-    "layerwise-preemption": (
-        "{groups} 发生抢占后，layerwise 代理会以状态码 200 返回错误内容；"
-        "中继无法避免此问题，请关闭 recompute_scheduler_enable。"
     ),
     "unprotected-decode": (
         "{groups} 的 rank 尚未加载中继的最新中间件，发生抢占时可能以状态码 200 返回错误内容；"

@@ -28,7 +28,7 @@ from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 ADDED_PROCESSES = {
     ETCD: "yrnode's nodes agree through etcd. Three or more nodes get three members",
     WORKER: "if a script uses the datasystem, each node runs a worker",
-    RELAY: "it takes the port of a known proxy or router, which alone can give wrong responses",
+    RELAY: "it takes the port of a known proxy or router, which alone fails some requests",
 }
 _ALL = (VLLM, COMMAND, ETCD, WORKER)
 _INTERFACES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import math
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +17,7 @@ from yrnode.injected.cache_plugin.guarded_client import GuardedClient
 from yrnode.injected.cache_plugin.layerwise_loads import guard_layerwise_loads
 from yrnode.injected.cache_plugin.patching import disabling_cache_on_error
 from yrnode.injected.cache_plugin.pool_guard import PoolGuard
-from yrnode.injected.cache_plugin.save_gate import SaveGate
+from yrnode.injected.cache_plugin.save_gate import STAMP, SaveGate
 from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
 from yrnode.injected.cache_plugin.stores import (
@@ -90,12 +91,21 @@ class ConnectorGuard:
             early_store.adapt_worker(self._connector)
         if getattr(self._connector, "use_layerwise", False):
             guard_layerwise_loads(self._connector, self._state, self._gate)
+        self._connector.yrnode_watch_step = self._watch_step
         wrap_method(self._connector, "wait_for_save", self._end_step)
         wrap_method(self._connector, "bind_connector_metadata", self._begin_step)
         wrap_method(self._connector, "get_block_ids_with_load_errors", self._report_failed_loads)
         for name, operation in _WAITING_METHODS.items():
             if hasattr(self._connector, name):
                 wrap_method(self._connector, name, functools.partial(self._progress.wait_for, operation))
+
+    def _watch_step(self) -> Callable[[], bool]:
+        """Return a function that tells whether a failed load may have corrupted the blocks of the present step.
+
+        The other plug-in calls it before it lets decode use blocks that were pushed (`pushed_transfers.py`).
+        """
+        _, processed_step = getattr(self._connector._connector_metadata, STAMP, (0, math.inf))
+        return lambda: self._state.suspect_step > processed_step
 
     def _match_tokens(self, match: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._state.is_open:

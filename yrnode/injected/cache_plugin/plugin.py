@@ -122,6 +122,13 @@ def _guard_scheduler(scheduler: Any, connector: Any, state: SharedState) -> None
         discard_failed_loads(scheduler)
     spans_nodes = _may_span_nodes(scheduler.vllm_config.parallel_config)
     SchedulerGuard(scheduler, state, spans_nodes=spans_nodes).attach(connector)
+    if spans_nodes and not loads_in_background(connector) and _pushes_blocks(scheduler):
+        state.disable_cache("a worker would push blocks to decode after a load has failed on another node")
+
+
+def _pushes_blocks(scheduler: Any) -> bool:
+    names = {type(connector).__name__ for connector in _list_connectors(scheduler.connector)}
+    return "MooncakeLayerwiseConnector" in names and bool(scheduler.vllm_config.kv_transfer_config.is_kv_producer)
 
 
 def _hides_background_failures(connector: Any) -> bool:

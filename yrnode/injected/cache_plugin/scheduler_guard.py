@@ -95,10 +95,11 @@ class SchedulerGuard:
 
         If steps may have computed on the invalid blocks, this empties the prefix cache and fails the affected
         requests. A negative ID is the number of a step, in which any load may have failed (`connector_guard.py`).
+        A text is the ID of a request whose transfer has failed, which the other plug-in handles.
         """
         scheduler = self._scheduler
-        failed_steps = {-each for each in invalid_block_ids if each < 0}
-        block_ids = {each for each in invalid_block_ids if each >= 0}
+        failed_steps = {-each for each in invalid_block_ids if isinstance(each, int) and each < 0}
+        block_ids = invalid_block_ids - {-step for step in failed_steps}
         # It is empty after an asynchronous load, on which nothing has been computed yet.
         corrupted = find_corrupted_requests(self._admissions, block_ids, failed_steps)
         if corrupted or failed_steps:

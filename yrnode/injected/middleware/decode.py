@@ -10,8 +10,9 @@ import json
 import math
 import time
 from collections.abc import Sequence
+from typing import Any
 
-from yrnode.injected.middleware import claims
+from yrnode.injected.middleware import claims, handoff_terms
 from yrnode.injected.middleware.claims import ClaimState
 from yrnode.injected.middleware.engine import RankEngine, SequencePhase, SequenceState
 from yrnode.injected.middleware.exchange import Exchange, PromptSource, SequenceChanges, pause_since
@@ -59,7 +60,18 @@ class DecodeExchange(Exchange):
             self.interrupt(Interruption.EXPIRED if handoff else Interruption.NO_HANDOFF)
             raise RuntimeError("the sequence has no valid handoff from prefill")
         self._unused.remove(handoff)
-        return SequenceChanges(handoff["params"], cache_counts=self._cache_counts[prompt])
+        return SequenceChanges(self._limit_terms(handoff), cache_counts=self._cache_counts[prompt])
+
+    def _limit_terms(self, handoff: Handoff) -> dict[str, Any]:
+        """Return the connector's parameters with the terms that are left for the engine to test.
+
+        The prompt is already verified, and the engine counts the rest of the lease from the sequence's arrival.
+        """
+        params = handoff["params"]
+        terms = {**params.get(handoff_terms.KEY, {}), "prompt": ""}
+        if not handoff["renewal_s"]:
+            terms["valid_s"] = handoff["valid_s"] - self.age_s
+        return {**params, handoff_terms.KEY: terms}
 
     async def watch(self) -> None:
         """Interrupt the attempt if prefill's lease runs out while a sequence still waits for its blocks."""

@@ -18,10 +18,10 @@ from types import ModuleType
 from typing import Any
 
 from yrnode.injected.hooks import patch_when_imported, wrap_method
+from yrnode.injected.middleware.schedulers import SCHEDULER_MODULE, find_base_class
 
 log = logging.getLogger("vllm.yrnode")
 
-SCHEDULER_MODULE = "vllm.v1.core.sched.scheduler"
 MOONCAKE_MODULES = tuple(
     f"vllm_ascend.distributed.kv_transfer.kv_p2p.{name}"
     for name in ("mooncake_connector", "mooncake_hybrid_connector")
@@ -31,7 +31,6 @@ NIXL_MODULES = tuple(
     for name in ("nixl_connector", "nixl.worker", "nixl.base_worker")
 )
 """The modules that define NIXL's worker class in vLLM 0.18, in 0.23, and in later releases."""
-_REPORT_METHOD = "get_block_ids_with_load_errors"
 _FAILED_REQUESTS: queue.SimpleQueue[str] = queue.SimpleQueue()
 
 
@@ -44,14 +43,23 @@ def register() -> None:
     patch_when_imported(SCHEDULER_MODULE, _patch_scheduler)
 
 
-def _reports_requests(connector_class: type) -> bool:
+def reports_requests(connector_class: type) -> bool:
     return "get_transfer_results" in vars(connector_class)
 
 
+def record_failure(request_id: str) -> None:
+    _FAILED_REQUESTS.put(request_id)
+
+
+def report_through(connector_class: type) -> None:
+    """Make a worker's connector report the recorded failures to the scheduler."""
+    wrap_method(connector_class, "get_block_ids_with_load_errors", _report_failures)
+
+
 def _patch_mooncake(module: ModuleType) -> None:
-    if _reports_requests(module.MooncakeConnector):
+    if reports_requests(module.MooncakeConnector):
         return
-    wrap_method(module.MooncakeConnector, _REPORT_METHOD, _report_failures)
+    report_through(module.MooncakeConnector)
     thread = module.KVCacheRecvingThread
     if hasattr(thread, "_mark_failed_recv_request"):
         wrap_method(thread, "_mark_failed_recv_request", _mark_failure)
@@ -67,7 +75,7 @@ def _mark_failure(mark: Callable[..., None], thread: Any, request_id: str, _bloc
 
     The connector would report only the blocks of the first KV cache group.
     """
-    _FAILED_REQUESTS.put(request_id)
+    record_failure(request_id)
     mark(thread, request_id, ([],))
 
 
@@ -75,7 +83,7 @@ def _transfer_blocks(transfer: Callable[..., Any], thread: Any, task: dict[str, 
     try:
         return transfer(thread, task)
     except Exception:
-        _FAILED_REQUESTS.put(task["request_id"])
+        record_failure(task["request_id"])
         raise
 
 
@@ -95,8 +103,8 @@ def _patch_nixl(module: ModuleType) -> None:
     """
     for name in ("NixlConnectorWorker", "NixlBaseConnectorWorker"):
         worker = getattr(module, name, object)
-        if worker.__module__ == module.__name__ and "_log_failure" in vars(worker) and not _reports_requests(worker):
-            wrap_method(worker, _REPORT_METHOD, _report_failures)
+        if worker.__module__ == module.__name__ and "_log_failure" in vars(worker) and not reports_requests(worker):
+            report_through(worker)
             wrap_method(worker, "_log_failure", _log_nixl_failure)
             wrap_method(worker, "_handle_failed_transfer", _handle_nixl_failure)
 
@@ -106,12 +114,12 @@ def _log_nixl_failure(
 ) -> None:
     # A notification only lets prefill free its blocks.
     if req_id is not None and failure_type != "notification_failed":
-        _FAILED_REQUESTS.put(req_id)
+        record_failure(req_id)
     write_log(worker, failure_type, req_id, *args, **kwargs)
 
 
 def _handle_nixl_failure(handle: Callable[..., None], worker: Any, req_id: str, *args: Any, **kwargs: Any) -> None:
-    _FAILED_REQUESTS.put(req_id)
+    record_failure(req_id)
     handle(worker, req_id, *args, **kwargs)
 
 
@@ -120,9 +128,7 @@ def _report_failures(report: Callable[[Any], set[int]], connector: Any) -> set[i
 
 
 def _patch_scheduler(module: ModuleType) -> None:
-    # vllm-ascend may have put a subclass in its place, from which not all schedulers inherit.
-    base = next(each for each in module.Scheduler.__mro__ if each.__module__ == SCHEDULER_MODULE)
-    wrap_method(base, "_handle_invalid_blocks", _handle_failures)
+    wrap_method(find_base_class(module), "_handle_invalid_blocks", _handle_failures)
 
 
 def _handle_failures(

@@ -8,7 +8,18 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
-from yrnode.injected.middleware import failed_transfers, grammar, shortened_prompts, switch
+from yrnode.injected.middleware import (
+    failed_transfers,
+    grammar,
+    handoff_terms,
+    hybrid_hits,
+    preemption,
+    pushed_transfers,
+    schedulers,
+    shortened_prompts,
+    stream_errors,
+    switch,
+)
 from yrnode.injected.middleware.engine import SequencePhase
 
 DESCRIBE_METHOD = "yrnode_describe_sequences"
@@ -20,7 +31,12 @@ def register() -> None:
     # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
     os.register_at_fork(after_in_child=_add_method)
     failed_transfers.register()
+    pushed_transfers.register()
     shortened_prompts.register()
+    stream_errors.register()
+    schedulers.patch_when_created(
+        hybrid_hits.avoid_local_hits, handoff_terms.add_terms, preemption.fail_unwatched_preemptions
+    )
     _REGISTERED.set()
     if not switch.is_off():
         grammar.register()

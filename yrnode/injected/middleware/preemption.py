@@ -1,18 +1,37 @@
-"""Withhold a preempted response from a proxy, which would continue it from its text, and thus with another prompt.
+"""Keep a preempted response from a proxy, which would continue it from its text, and thus with another prompt.
 
-This reads only what the proxy would read. So it needs no hook in the engine, and also works while resumption is off.
+The middleware withholds it, so that the relay resumes it. That reads only what the proxy would read, and so also
+works while resumption is off. In a rank without the middleware, the engine fails the request.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from typing import Any
 
-from yrnode.injected.middleware import marks
+from yrnode.injected.hooks import wrap_method
+from yrnode.injected.middleware import marks, switch
 from yrnode.injected.middleware.asgi import Message, Send, begins_event_stream
 
 STOP_REASON = "recomputed"
 """The `stop_reason` with which the recompute scheduler of a full decode rank returns a request to the router."""
 _PREEMPTED = re.compile(rb'"stop_reason": ?"%s"' % STOP_REASON.encode())
+
+
+def fail_unwatched_preemptions(scheduler: Any) -> None:
+    if not switch.has_middleware():
+        wrap_method(scheduler, "update_from_output", _fail_preempted)
+
+
+def _fail_preempted(update: Callable[..., Any], step: Any, *args: Any, **kwargs: Any) -> Any:
+    by_client = update(step, *args, **kwargs)
+    if getattr(step, "recomputed_reqs", None):
+        for output in (output for each in by_client.values() for output in each.outputs):
+            if output.stop_reason == STOP_REASON:
+                output.finish_reason = type(output.finish_reason).ERROR
+                output.stop_reason = None
+    return by_client
 
 
 def withhold_preempted(send: Send, request_body: bytes) -> Send:

@@ -20,7 +20,7 @@ needs neither a timer nor a living relay. While its scheduler still holds blocks
 
 The connector frees kept blocks when their lease ends, whatever decode does. So decode guards that case itself: it
 submits no sequence with an expired handoff, and interrupts an attempt that still waits for blocks shortly before
-the lease ends. The relay then repeats both stages.
+the lease ends. The relay then repeats both stages. Decode's engine also knows that limit (`handoff_terms.py`).
 """
 
 from __future__ import annotations
@@ -36,10 +36,9 @@ from yrnode.injected.middleware.claims import ClaimState
 from yrnode.injected.middleware.engine import RankEngine
 from yrnode.injected.middleware.engine_clock import EngineClock
 from yrnode.injected.middleware.exchange import Exchange, PromptSource, SequenceChanges, SequenceOutput, pause_since
+from yrnode.injected.middleware.handoff_terms import USABLE_LEASE
 from yrnode.injected.middleware.handoffs import Handoff
 
-USABLE_LEASE = 0.9
-"""The share of the connector's timeout that decode may use. The rest lets an abort reach its scheduler."""
 RENEWED_LEASE = 0.4
 """The share of a renewed lease on which decode may rely after prefill has confirmed its claim.
 

@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 
 SETTINGS_FILE = "resumption.json"
+"""The file with the settings of the middleware. A rank that has only the plug-in lacks it."""
 OFF_FILE = "resumption.off"
 """The file whose presence turns resumption off in the rank. It contains the reason."""
 ENDED_PEERS_FILE = "ended-peers"
@@ -24,6 +25,10 @@ _SAMPLE_BYTES = 4096
 def name_off_file(api: str) -> str:
     """Return the name of the file that turns off one of `marks.APIS`, or all of them if `api` is empty."""
     return OFF_FILE + api.replace("/", ".")
+
+
+def has_middleware() -> bool:
+    return (_WORKING_DIR / SETTINGS_FILE).exists()
 
 
 def is_off(api: str = "") -> bool:

@@ -53,7 +53,7 @@ class RankProtections:
         return ()
 
     def _misplaces_sliding_window(self) -> bool:
-        """Whether it is a decode rank that 0.6.0 has started behind a relay, with a hybrid model on vllm-ascend 0.23.
+        """Whether it is a decode rank that 0.6.0 has started behind a relay, with a hybrid model before 0.35.
 
         Delete in 0.8.0, with `Protection.SLIDING_WINDOW`. Later versions give each rank the cache plug-in.
         """
@@ -61,4 +61,9 @@ class RankProtections:
             return False
         flags = self._setup.flags
         model = describe_served_model(self.spec.argv[self.spec.program_length + 1], flags, read_model)
-        return has_hybrid_cache(model, flags) and parse_series(read_release(self.spec)) in ((), (0, 23))
+        return has_hybrid_cache(model, flags) and parse_series(read_release(self.spec)) in (
+            (),
+            (0, 23),
+            (0, 26),
+            (0, 30),
+        )

@@ -21,5 +21,4 @@ def _is_unprotected(name: str, snapshot: Snapshot) -> bool:
     rendered = snapshot.revisions.rendered.get(record.rollout.revision)
     if rendered is None or name not in rendered.proxy_hazards.recomputing_groups:
         return False
-    hazards = rendered.proxy_hazards
-    return hazards.lacks_relay or hazards.is_layerwise or is_before(record.started_as, FIFTH_VERSION)
+    return is_before(record.started_as, FIFTH_VERSION)

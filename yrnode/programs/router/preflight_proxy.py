@@ -1,4 +1,4 @@
-"""Warn of a router that can give wrong responses with prefill and decode."""
+"""Warn of the requests that fail if prefill and decode have no relay."""
 
 from __future__ import annotations
 
@@ -15,6 +15,3 @@ def check_proxy(cluster: Cluster) -> Iterator[Finding]:
     hazards = proxy_hazards.find_proxy_hazards(cluster)
     if hazards.lacks_relay:
         yield Finding.warning(NAME, proxy_hazards.BARE_PROXY, advice=proxy_hazards.BARE_PROXY_ADVICE)
-    if hazards.is_layerwise and hazards.recomputing_groups:
-        message = proxy_hazards.LAYERWISE_PROXY.format(groups=", ".join(hazards.recomputing_groups))
-        yield Finding.warning(NAME, message, advice=proxy_hazards.LAYERWISE_PROXY_ADVICE)

@@ -36,6 +36,12 @@ class TransferEngine:
             print(f"The blocks of {request} were freed during their transfer", flush=True)
         return 0
 
+    def batch_transfer_sync_write(self, peer: str, sources: list[int], targets: list[int], sizes: list[int]) -> int:
+        if faults.reach("transfer"):
+            return -1
+        is_done = not self.copies_blocks or _copy_to_worker(int(peer.rpartition(":")[2]), targets, sources, sizes)
+        return 0 if is_done else -1
+
     def __getattr__(self, name: str) -> Any:
         return lambda *args, **kwargs: 0
 
@@ -60,6 +66,19 @@ def _copy_from_worker(pid: int, targets: list[int], sources: list[int], sizes: l
             for target, source, size in zip(targets, sources, sizes, strict=True):
                 memory.seek(source)
                 if memory.readinto((ctypes.c_char * size).from_address(target)) != size:
+                    return False
+    except OSError:
+        return False
+    return True
+
+
+def _copy_to_worker(pid: int, targets: list[int], sources: list[int], sizes: list[int]) -> bool:
+    """Return False if the worker has ended."""
+    try:
+        with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
+            for target, source, size in zip(targets, sources, sizes, strict=True):
+                memory.seek(target)
+                if memory.write(ctypes.string_at(source, size)) != size:
                     return False
     except OSError:
         return False

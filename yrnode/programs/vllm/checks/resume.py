@@ -23,7 +23,7 @@ from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.server_kinds import COMPLETION
 from yrnode.programs.vllm.client.stage_calls import PrefillError, StagePair, send_through_stages
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
-from yrnode.programs.vllm.spec.resumption import DIED, PROVING_FILE, read_off_reason
+from yrnode.programs.vllm.spec.resumption import PROVING_FILE, read_off_reason
 from yrnode.util.timing import run_with_timeout
 
 TOKENS = 16
@@ -45,8 +45,6 @@ class ResumeCheck(PromptCheck):
         directory = Path(self.params["working_dir"])
         if reason := await self.lane.run(read_off_reason, directory):
             detail = f"it serves without resumption: {reason}"
-            if reason == DIED and self._needs_handshake:
-                detail += "; a preemption by the recompute scheduler can now give a wrong response"
             return fail(detail) if subject.is_ready else unknown(detail, passes_gate=True)
         if self.params["is_prefill"] or self.params["is_encoder"]:
             return not_tested("it does not support streaming")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from yrnode.injected.middleware.handoff_terms import REFUSAL
 from yrnode.model.feature import Feature, FeatureError
 from yrnode.programs.vllm.logs.error_records import LogLine, split_lines
 
 # Only the beginning of a message counts, because the rest may quote a client.
 _MESSAGES = {
-    Feature.TRANSFER: re.compile(r"Failed to transfer KV|(Mooncake|NIXL) transfer fail"),
+    Feature.TRANSFER: re.compile(r"Failed to transfer KV|(Mooncake|NIXL) transfer fail|" + re.escape(REFUSAL)),
     Feature.CACHE: re.compile(
         r"Failed to (put|get|check) (\d+ )?(Mooncake )?(key|sub-batch)|Failed to (store KV|load blocks)"
         r"|Remote connection failed in|batch_put failed|KV (pool|store|offload) .*failed"

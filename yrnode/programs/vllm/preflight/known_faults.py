@@ -54,11 +54,6 @@ class KnownFault:
         return parse_series(release) in map(parse_series, self.releases)
 
 
-def _has_hybrid_model_on_v1(rank: _Rank) -> bool:
-    has_v1 = any(connector.name == "MooncakeConnectorV1" for connector in rank.setup.connectors)
-    return has_v1 and model_description.has_hybrid_cache(rank.model, rank.setup.flags)
-
-
 def _has_asynchronous_pipeline(rank: _Rank) -> bool:
     flags = rank.setup.flags
     has_pipeline = parse_number(flags.get("pipeline-parallel-size"), 1) > 1
@@ -83,13 +78,6 @@ def _has_layerwise_datasystem(rank: _Rank) -> bool:
     return any(store.uses_datasystem and store.extra.get("use_layerwise") for store in rank.setup.connectors)
 
 
-HYBRID_ON_V1 = KnownFault(
-    "MooncakeConnectorV1 with a hybrid model",
-    ("0.26", "0.30"),
-    "decode skips blocks after a hit in its prefix cache, and its engine dies",
-    "use MooncakeHybridConnector in prefill and decode",
-    _has_hybrid_model_on_v1,
-)
 ASYNCHRONOUS_PIPELINE = KnownFault(
     "a cache connector (kv_both) with pipeline parallelism and asynchronous scheduling",
     ("0.23",),
@@ -111,7 +99,7 @@ LAYERWISE_DATASYSTEM = KnownFault(
     "remove use_layerwise",
     _has_layerwise_datasystem,
 )
-KNOWN_FAULTS = (HYBRID_ON_V1, LAYERWISE_DATASYSTEM, ASYNCHRONOUS_PIPELINE, C8_CACHE)
+KNOWN_FAULTS = (LAYERWISE_DATASYSTEM, ASYNCHRONOUS_PIPELINE, C8_CACHE)
 
 
 def check_known_faults(context: PreflightContext) -> list[Finding]:
