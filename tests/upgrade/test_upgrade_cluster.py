@@ -61,7 +61,8 @@ def read_command(cluster):
     ranks = [psutil.Process(pid) for pid in cluster.pids("rank").values()]
     commands = ({*(word for word in rank.cmdline() if word.startswith("--")), *rank.environ()} for rank in ranks)
     # The deprecated names only repeat the marks of an instance, which vLLM does not read.
-    first, second = (command - COMPONENT_VARIABLES.keys() for command in commands)
+    # PYTHONPATH names the plug-in, which each upgraded node gives to its own ranks at once.
+    first, second = (command - {*COMPONENT_VARIABLES, "PYTHONPATH"} for command in commands)
     assert first == second
     return first
 
