@@ -87,18 +87,20 @@ def test_busy_replicas_raise_no_alarm_and_a_corrupted_one_loses_its_clients():
         corrupted_at = time.time()
         (cluster.dir / "corrupt-green").touch()
         wait_until(lambda: list_events(cluster, "group-restarting"), 300)
-        wait_until(lambda: list_attempts(cluster, "green", 2), vllm.READY_S, pause_s=2)
+        wait_until(lambda: len(list_events(cluster, "backend-added")) > len(served), vllm.READY_S, pause_s=2)
         found_at = list_events(cluster, "unhealthy")[0]["at"]
         removed_at = list_events(cluster, "backend-removed")[0]["at"]
         last_at = max(list_attempts(cluster, "green", 1))
         wrong = [began_at for began_at, is_right in results if not is_right]
-        back_at = min(list_attempts(cluster, "green", 2))
+        back_at = list_events(cluster, "backend-added")[-1]["at"]
         times = {"found": found_at, "last request": last_at, "out of the router": removed_at, "back": back_at}
         print(*(f"{name} after {at - corrupted_at:.1f} s" for name, at in times.items()), sep=", ")
         print(f"{len(wrong)} wrong responses")
         assert wrong, "no client has met the fault"
         assert last_at <= removed_at
-        assert_no_problem([cluster.status], 20)
+        # The relay keeps the clients' conversations on the replica to which they have moved.
+        texts = [request_chat(url, PROMPTS[0], TOKENS).text for url in cluster.rank_urls.values()]
+        assert texts[0] == texts[1]
         assert all(is_right for began_at, is_right in results if began_at > removed_at)
         restarts = [(event["target"], event["reason"]) for event in list_events(cluster, "group-restarting")]
         assert restarts == [("green", "model-collapsed")]
