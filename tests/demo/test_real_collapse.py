@@ -60,6 +60,12 @@ def send_traffic(url):
         client.result()
 
 
+def write_document(colour):
+    """Return a prompt that fills several KV blocks."""
+    facts = " ".join(f"The {colour} house number {number} has a {colour} door." for number in range(30))
+    return f"{facts} What colour are the doors?"
+
+
 def list_attempts(cluster, group, generation):
     """Return when the relay has sent requests to this generation of the group."""
     entries = read_access_log(cluster.dir / "log/requests")
@@ -86,6 +92,8 @@ def test_busy_replicas_raise_no_alarm_and_a_corrupted_one_loses_its_clients():
 
         corrupted_at = time.time()
         (cluster.dir / "corrupt-green").touch()
+        blue, green = cluster.rank_urls.values()
+        spoiled = request_chat(green, write_document("blue"), TOKENS).text
         wait_until(lambda: list_events(cluster, "group-restarting"), 300)
         wait_until(lambda: len(list_events(cluster, "backend-added")) > len(served), vllm.READY_S, pause_s=2)
         found_at = list_events(cluster, "unhealthy")[0]["at"]
@@ -104,3 +112,10 @@ def test_busy_replicas_raise_no_alarm_and_a_corrupted_one_loses_its_clients():
         assert all(is_right for began_at, is_right in results if began_at > removed_at)
         restarts = [(event["target"], event["reason"]) for event in list_events(cluster, "group-restarting")]
         assert restarts == [("green", "model-collapsed")]
+
+        # The corrupted replica has saved the document's blocks in the external cache.
+        right = request_chat(blue, write_document("blue"), TOKENS, cache_salt="uncached").text
+        assert spoiled != right
+        assert [request_chat(url, write_document("blue"), TOKENS).text for url in (blue, green)] == [right, right]
+        request_chat(blue, write_document("red"), TOKENS)
+        assert request_chat(green, write_document("red"), TOKENS).cached_tokens, "the replicas share no blocks"

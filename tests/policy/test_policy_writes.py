@@ -76,6 +76,7 @@ KEPT = {
     "rollout": RolloutState("1-abc"),
     "longest_stall_s": 200.0,
     "longest_start_s": 1800.0,
+    "collapsed_generation": 2,
     "incident": Incident("serve/3", NodeTime(), (DEATH,)),
     "unknown_fields": (("later", "1"),),
 }

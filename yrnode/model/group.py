@@ -76,6 +76,8 @@ class GroupRecord(Extensible):
     """The longest limit at which a start was still working (`policy/components/start_limit.py`)."""
     started_at: WallTime = 0.0
     """When its members were allowed to start. Releases before 0.5.0 leave it as it is."""
+    collapsed_generation: Count = 0
+    """The latest earlier generation whose model had collapsed, or 0 (`policy/ranks/cache_epochs.py`)."""
 
     @property
     def needs_reports(self) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from tests.programs.conftest import by_name
 from tests.support.cluster_file import STORE, ClusterFile
 from tests.support.waiting import scale
-from yrnode.injected.cache_plugin.key_space import ENGINE_MODULE, EXECUTOR_MODULE, HASH_MODULE
+from yrnode.injected.cache_plugin.key_space import ENGINE_MODULE, EPOCH_FILE, EXECUTOR_MODULE, HASH_MODULE
 from yrnode.injected.cache_plugin.loaded_weights import LOADER_MODULE
 from yrnode.programs.vllm.spec.cache_breaker import has_own_keys, prepare_cache_plugin
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
@@ -75,6 +75,7 @@ executor = core.start(Executor, config)
 print(hashes.NONE_HASH)
 exec(serving)
 """
+EPOCH = "a/1\n"
 VLLM_OWN_HASH = "'seed'"
 GROUP = {"model": "/models/sft/final", "kv_connector": STORE}
 FILE = ClusterFile(
@@ -120,6 +121,23 @@ def start_engine(create_host, tmp_path):
         return output.decode().strip(), not has_own_keys(spec)
 
     return start
+
+
+def test_a_running_engine_follows_the_epoch_and_a_new_one_begins_with_it(start_engine):
+    serving = f"""
+import time
+first = hashes.NONE_HASH
+{write_file(EPOCH_FILE, EPOCH)}
+for _ in range({round(scale(600))}):
+    if hashes.NONE_HASH == first:
+        time.sleep(0.05)
+print(hashes.NONE_HASH)
+"""
+    before, after = start_engine(f"serving = {serving!r}")[0].splitlines()
+    assert before != after
+    assert start_engine(write_file(EPOCH_FILE, EPOCH))[0] == after
+    assert start_engine(write_file(EPOCH_FILE, "\n"))[0] == before
+    assert start_engine(write_file(EPOCH_FILE, EPOCH[:2]))[0] == before
 
 
 def test_an_engine_without_a_store_keeps_the_keys_of_vllm(start_engine):

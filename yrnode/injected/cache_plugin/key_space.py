@@ -6,11 +6,14 @@ engine mixes its identity into that first hash. Its workers get the hashes from 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import json
 import logging
 import secrets
+import threading
+import time
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -31,6 +34,9 @@ ENGINE_MODULE = "vllm.v1.engine.core"
 HASH_MODULE = "vllm.v1.core.kv_cache_utils"
 IDENTITY_FILE = "block-identity"
 """The file with the engine's identity. It shows the daemon that the rank's cache keys identify its model."""
+EPOCH_FILE = "block-epoch"
+"""The file in which the daemon gives the engine a line for new keys, when a replica has saved corrupted blocks."""
+_EPOCH_PERIOD_S = 0.5
 
 
 def patch_executor(module: ModuleType) -> None:
@@ -97,4 +103,20 @@ def _install(parts: str) -> None:
 def _mix_into_first_hash(identity: str, choose: Callable[..., None], hash_function: Callable[[Any], bytes]) -> None:
     choose(hash_function)
     hashes: Any = importlib.import_module(HASH_MODULE)
-    hashes.NONE_HASH = hash_function((hashes.NONE_HASH, identity))
+    own_hash = hashes.NONE_HASH = hash_function((hashes.NONE_HASH, identity))
+    path = Path(read_settings().directory, EPOCH_FILE)
+
+    def apply_epoch() -> None:
+        # The file is missing or incomplete while the daemon replaces it.
+        with contextlib.suppress(OSError):
+            epoch, is_complete, _ = path.read_bytes().partition(b"\n")
+            if is_complete:
+                hashes.NONE_HASH = hash_function((own_hash, epoch)) if epoch else own_hash
+
+    def follow_epoch() -> None:
+        while True:
+            time.sleep(_EPOCH_PERIOD_S)
+            apply_epoch()
+
+    apply_epoch()
+    threading.Thread(target=follow_epoch, name="yrnode-epoch", daemon=True).start()

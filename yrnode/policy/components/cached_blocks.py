@@ -18,6 +18,7 @@ from yrnode.model.layout import find_cache
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
+from yrnode.policy.ranks.cache_epochs import find_collapsed_generation
 
 MAX_KINDS = 16
 """The limit for one record."""
@@ -142,7 +143,8 @@ def record_left_blocks(update: WriteRecords, snapshot: Snapshot) -> WriteRecords
         if has_run and (last := _get_running_kind(name, old, snapshot)):
             kinds = _limit_kinds(_add_kind(kinds, last), snapshot)
         kept = tuple(kind for kind in kinds if kind.cache_generation or not empties_other_store)
-        records[name] = replace(records[name], left_blocks=kept)
+        collapsed = find_collapsed_generation(name, old, records[name], snapshot)
+        records[name] = replace(records[name], left_blocks=kept, collapsed_generation=collapsed)
     return replace(update, record=records.pop(update.name), coupled_records=records)
 
 

@@ -44,7 +44,7 @@ _COLLAPSE_REASONS = (Reason.MODEL_COLLAPSED, Reason.WRONG_ANSWERS)
 def update_collapses(snapshot: Snapshot) -> dict[str, Collapse]:
     """Return the new value of `snapshot.collapses`."""
     names = snapshot.group_layouts.keys() | snapshot.groups.keys()
-    failing = set(_list_failing_groups(snapshot))
+    failing = set(list_failing_groups(snapshot))
     restarting = {name for name in names if _is_restarting_for_collapse(name, snapshot)}
     collapsed = (failing | restarting) & names
     found = {name: known for name, known in snapshot.collapses.items() if name in names}
@@ -62,7 +62,8 @@ def update_collapses(snapshot: Snapshot) -> dict[str, Collapse]:
     return found
 
 
-def _list_failing_groups(snapshot: Snapshot) -> Iterator[str]:
+def list_failing_groups(snapshot: Snapshot) -> Iterator[str]:
+    """Yield the group of each running rank that has collapsed, on any node."""
     yield from (rank.restart_unit for rank in snapshot.components.values() if _has_collapsed(rank))
     for name, node in snapshot.cluster.nodes.items() if snapshot.cluster_synced else ():
         faults = read_faults(node.health).ranks if name != snapshot.node_name else ()

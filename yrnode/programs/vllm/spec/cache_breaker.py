@@ -5,6 +5,7 @@ A rank without a store gets it too, because a wrapper of `vllm` may add one.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Mapping, Sequence
@@ -15,14 +16,19 @@ from typing import Any
 from yrnode.config.arguments import format_arguments
 from yrnode.config.datasystem import CircuitBreaker
 from yrnode.injected import cache_plugin
-from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
+from yrnode.injected.cache_plugin.key_space import EPOCH_FILE, IDENTITY_FILE
 from yrnode.injected.cache_plugin.settings import PLUGIN, SETTINGS_FILE, Settings
 from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCounts, parse_slots
 from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.spec.cache_use import list_rank_connectors
-from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
+from yrnode.programs.vllm.spec.rank_packages import (
+    build_package_files,
+    read_rank_file,
+    write_package_files,
+    write_rank_file,
+)
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
 _MAX_STATE_BYTES = 1 << 20
@@ -72,6 +78,16 @@ def build_plugin_files(settings: Mapping[str, Any]) -> dict[str, str]:
 def has_own_keys(spec: ComponentSpec) -> bool:
     """Whether a running rank has reported that the keys of its blocks identify its model."""
     return bool(spec.cache_plugin and read_rank_file(Path(spec.cache_plugin["directory"], IDENTITY_FILE)))
+
+
+def write_epoch(spec: ComponentSpec, epoch: str) -> None:
+    """Make a running rank mix this text into the keys of its blocks, unless it does so already."""
+    path = Path(spec.cache_plugin["directory"], EPOCH_FILE)
+    line = f"{epoch}\n"
+    if (read_rank_file(path) or b"\n") != line.encode():
+        # Each start creates the directory anew.
+        with contextlib.suppress(FileNotFoundError):
+            write_rank_file(path, line)
 
 
 def read_breaker_report(spec: ComponentSpec) -> BreakerReport | None:
