@@ -30,7 +30,7 @@ def test_the_unchanged_file_is_deployed_and_the_relay_is_added_from_the_operator
     assert host.pids() == before
     wait_until(lambda: "no-relay" in [problem["kind"] for problem in host.status()["problems"]])
 
-    site.run("apply", "--add-relay", "--rollout", "--yes", SHORT_TRAFFIC_CHECK, "--config", "cluster.yaml")
+    site.operate("apply", "--add-relay", "--rollout", "--yes", SHORT_TRAFFIC_CHECK)
     after = host.pids()
     assert "relay" in after
     site.deploy()

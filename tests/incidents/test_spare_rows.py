@@ -23,7 +23,7 @@ from tests.support.steady_client import SteadyClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900)]
 
-ROLES = {"etcd", "worker", "service/idle", "service/keepalived", "rank/green/0", "router"}
+ROLES = {"etcd", "worker", "service/idle", "service/keepalived", "rank/green/0", "router", "relay"}
 MORE = {
     "services.idle": {"argv": ["sleep", 1001], "nodes": ["n1"]},
     "spares": {"nodes": ["n3"], "after": "10s"},

@@ -28,6 +28,8 @@ def healthy():
     file = two_replicas(script=FAKE_PROXY.with_name("leaking_proxy.py"))
     with running(file.changed({"checks": RARE_TESTS | {"router.completion": {"mode": "off"}}})) as node:
         node.wait_members(blue="in", green="in")
+        # Otherwise yrnode would restart the proxy before the tests can look.
+        run_command(node, "pause", "router")
         yield node
 
 
@@ -68,7 +70,6 @@ def test_the_other_replica_serves_on(node):
 
 
 def test_the_status_names_the_cause_and_its_fix(node):
-    """Without a relay, a restart would cut the requests of the other replica, so it is left to an operator."""
     problem = find_problem(node)
     assert f"does not add {BLUE} again" in problem["text"]
     assert "count a cancelled request forever" in node.cli("status").stdout
@@ -77,7 +78,7 @@ def test_the_status_names_the_cause_and_its_fix(node):
     assert node.component("router")["restarts"] == 0
 
 
-def test_a_restart_of_the_router_brings_it_back(node):
-    run_command(node, "restart", "router", "--yes")
+def test_a_router_that_is_not_paused_restarts_and_takes_it_back(node):
+    run_command(node, "resume", "router")
     node.wait_members(blue="in", green="in")
     node.wait("the end of the problem", lambda: not find_problem(node))

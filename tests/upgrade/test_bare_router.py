@@ -5,17 +5,20 @@
 import os
 import shlex
 import signal
+import subprocess
 
 import pytest
 
-from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
+from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
+from tests.support.etcd import ETCDCTL
 from tests.support.releases import VERSION_0_6_0
 from tests.support.revisions import run_command
-from tests.support.routed_node import VLLM_ROUTER, split
+from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import start_old_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+KEY = "only-the-proxy-has-it"
 COMMAND = "yrnode apply --add-relay --rollout"
 
 
@@ -83,11 +86,17 @@ def test_vllm_router_runs_on_until_the_named_command_brings_the_relay():
 
 
 def test_a_proxy_with_the_relay_off_gets_one_and_its_clients_still_need_no_key():
-    file = split({"api-key": "only-the-proxy-has-it"}, relay=False).changed({"network.trusted": True})
-    with start_old_cluster(file, release=VERSION_0_6_0) as cluster:
+    """The file has a secret, so its text is not in etcd."""
+    first = free_everywhere(2, 8)
+    args = {"api-key": KEY}
+    groups = {"p": fake_group({"n0": 1}, first + 6, args=args), "d": fake_group({"n1": 1}, first + 7, args=args)}
+    router = {"node": "n0", "port": first + 4, "script": FAKE_PROXY, "relay": False, "prefill": "p", "decode": "d"}
+    file = cluster_file(2, first=first, groups=groups, router=router).changed({"bin.python": "python"})
+    with start_old_cluster(file, 2, VERSION_0_6_0) as cluster:
         node = cluster["n0"]
         assert_serves(node)
         node.upgrade()
+        cluster["n1"].upgrade()
         assert_unchanged_file_restarts_nothing([node])
         assert node.cli("render").returncode == 0
 
@@ -95,6 +104,11 @@ def test_a_proxy_with_the_relay_off_gets_one_and_its_clients_still_need_no_key()
         assert_serves(node)
         assert node.component("relay")["state"] == "ready"
         assert_unchanged_file_restarts_nothing([node])
+        stored = subprocess.check_output(
+            [ETCDCTL, f"--endpoints={address(0)}:{first}", "get", "--prefix", "/"], text=True
+        )
+        assert "/groups/p/record" in stored
+        assert KEY not in stored
 
         node.config.write_text(f"{node.config.read_text()}# an edit\n")
         assert "the relay cannot be off" in run_command(node, "apply", code=2)

@@ -110,7 +110,9 @@ async def apply_revision(
             or new.revision.hash_seeds != current.revision.hash_seeds
             or snapshot.cluster.current_id != current.revision.id
         )
-        exposed = await _check_storage(sync, new, request.file) if is_changed else []
+        # Delete in 0.8.0: a first file with a secret is not in etcd, and the nodes take it from their disks again.
+        with_text = not (request.add_relay and await _is_kept_out_of_etcd(sync, current))
+        exposed = await _check_storage(sync, new, request.file) if is_changed and with_text else []
         await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
         changes: list[ChangeEffectJson] = []
         warnings = list_all_weights_warnings(snapshot)
@@ -132,7 +134,7 @@ async def apply_revision(
         }
         if request.dry_run or not is_changed:
             return answer
-        await _store_revision(sync, new.revision, snapshot.cluster)
+        await _store_revision(sync, new.revision, snapshot.cluster, with_text=with_text)
         cause = Cause(Reason.OPERATOR, f"revision {revision.number}, by {requester.identity}")
         sync.events.emit(CONFIG, EventType.OPERATOR_APPLY, cause)
         await sync.load_revisions(new.revision.id)
@@ -156,6 +158,15 @@ async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> 
         if is_stored and await asyncio.to_thread(_is_as_exposed, new, current, problem):
             return [f"{WARNING_MARK}{file}: {problem}"]
     raise UsageError(f"{file}: {problem}")
+
+
+async def _is_kept_out_of_etcd(sync: RevisionSync, current: LoadedRevision) -> bool:
+    # Delete in 0.8.0.
+    if not await asyncio.to_thread(find_storage_problem, current.revision, current.cluster, current.cluster):
+        return False
+    with contextlib.suppress(StoreError):
+        return await sync.store.read_revision(current.revision.id) is None
+    return True
 
 
 def _is_as_exposed(new: LoadedRevision, current: LoadedRevision, problem: str) -> bool:
@@ -280,17 +291,17 @@ def _preview_changes(
     return changes, list_all_weights_warnings(after) + list_pending_warnings(after)
 
 
-async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState) -> None:
+async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState, *, with_text: bool) -> None:
     try:
         async with sync.library.save_ahead(revision):
-            await _make_current(sync.store, revision, seen)
+            await _make_current(sync.store, revision, seen, with_text=with_text)
     except OSError as e:
         raise RequestRejected(f"apply: cannot save {e.filename}: {e.strerror}; nothing was changed") from None
 
 
-async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterState) -> None:
+async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterState, *, with_text: bool) -> None:
     try:
-        if not await store.make_current(revision, seen):
+        if not await store.make_current(revision, seen, with_text=with_text):
             raise RequestRejected(_OVERTAKEN)
     except StoreError as e:
         # Only the answer may have been lost.
