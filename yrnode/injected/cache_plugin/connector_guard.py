@@ -17,6 +17,7 @@ from yrnode.injected.cache_plugin.guarded_client import GuardedClient
 from yrnode.injected.cache_plugin.layerwise_loads import guard_layerwise_loads
 from yrnode.injected.cache_plugin.patching import disabling_cache_on_error
 from yrnode.injected.cache_plugin.pool_guard import PoolGuard
+from yrnode.injected.cache_plugin.released_windows import await_saves
 from yrnode.injected.cache_plugin.save_gate import STAMP, SaveGate
 from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
@@ -127,11 +128,12 @@ class ConnectorGuard:
             return False
         return bool(list_loading_requests(metadata))
 
-    def _end_step(self, wait_for_save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _end_step(self, wait_for_save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         # vLLM also saves after the forward pass has raised, when the blocks still hold the data of other prompts.
         if sys.exc_info()[0] is not None:
             self._gate.distrust_step()
-        return wait_for_save(*args, **kwargs)
+        wait_for_save(*args, **kwargs)
+        await_saves(self._connector)
 
     def _report_failed_loads(self, list_invalid_blocks: Callable[[], set[int]]) -> set[int]:
         """Return the invalid blocks, and the negated number of each step with a failure that they do not cover.

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from yrnode.injected.cache_plugin import bridge, key_space, loaded_weights
+from yrnode.injected.cache_plugin import bridge, key_space, loaded_weights, released_windows
 from yrnode.injected.cache_plugin.async_loads import AsyncLoadGuard
 from yrnode.injected.cache_plugin.connector_guard import ConnectorGuard
 from yrnode.injected.cache_plugin.copy_progress import PROGRESS_PREFIX, CopyProgress, ProgressSlot
@@ -18,7 +18,13 @@ from yrnode.injected.cache_plugin.patching import disabling_cache_on_error
 from yrnode.injected.cache_plugin.scheduler_guard import SchedulerGuard
 from yrnode.injected.cache_plugin.settings import Settings, read_settings
 from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, SharedState, Slot, map_slots
-from yrnode.injected.cache_plugin.stores import BACKEND_MODULE, STORES, StoreConnector, loads_in_background
+from yrnode.injected.cache_plugin.stores import (
+    BACKEND_MODULE,
+    STORES,
+    TRANSFER_MODULE,
+    StoreConnector,
+    loads_in_background,
+)
 from yrnode.injected.hooks import patch_when_imported, wrap_method
 
 log = logging.getLogger("vllm.yrnode")
@@ -32,6 +38,7 @@ def register() -> None:
     patch_when_imported(BACKEND_MODULE, bridge.bridge_backend)
     patch_when_imported(key_space.EXECUTOR_MODULE, key_space.patch_executor)
     patch_when_imported(loaded_weights.LOADER_MODULE, loaded_weights.patch_loader)
+    patch_when_imported(TRANSFER_MODULE, released_windows.patch_sender)
     for store in STORES:
         patch_when_imported(store.module, functools.partial(_patch_connector, store))
     patch_when_imported(SCHEDULER_MODULE, _patch_scheduler)
@@ -120,6 +127,7 @@ def _guard_scheduler(scheduler: Any, connector: Any, state: SharedState) -> None
         AsyncLoadGuard(scheduler, connector.connector_scheduler).attach()
     if _hides_background_failures(connector):
         discard_failed_loads(scheduler)
+    released_windows.mark_released_blocks(scheduler, connector)
     spans_nodes = _may_span_nodes(scheduler.vllm_config.parallel_config)
     SchedulerGuard(scheduler, state, spans_nodes=spans_nodes).attach(connector)
     if spans_nodes and not loads_in_background(connector) and _pushes_blocks(scheduler):
