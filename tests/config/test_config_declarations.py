@@ -6,7 +6,7 @@ import pytest
 from pydantic import Field
 
 from tests.interface.surface_lines import SURFACES, describe_file_schema, read_surface
-from tests.support.releases import VERSIONS
+from tests.support.releases import VERSION_0_6_0, VERSIONS
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import AddedIn, copy_current_keys, dump_for_digest, list_declarations
@@ -29,7 +29,8 @@ def find_declared_version(key, value):
 
 
 def test_each_key_and_value_declares_the_first_version_that_has_it():
-    released = {version: read_surface(SURFACES / f"{commit}.txt") for commit, version in VERSIONS.items()}
+    releases = VERSIONS | {VERSION_0_6_0: "0.6.0"}
+    released = {version: read_surface(SURFACES / f"{commit}.txt") for commit, version in releases.items()}
     for line in sorted(describe_file_schema(Cluster.model_json_schema())):
         key, _, value = line.removeprefix("file ").partition("=")
         first = next((version for version, lines in released.items() if line in lines), __version__)
