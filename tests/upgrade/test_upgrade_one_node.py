@@ -246,4 +246,5 @@ def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(re
         assert read_identities(node)["worker"] == identities["worker"]
 
         apply_edit(node, "groups:", "groups: # edited")
-        assert not any(get_target(node, name)["pending"] for name in ("p", "cache"))
+        assert [change["key"] for change in get_target(node, "p")["changes"]] == ["router.relay"]
+        assert not get_target(node, "cache")["pending"]
