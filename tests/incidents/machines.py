@@ -37,6 +37,8 @@ from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import scale
+from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
+from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot
 from yrnode.process import process_table
 
 NODES = ("n0", "n1", "n2")
@@ -59,8 +61,14 @@ _GATE = """#!{python}
 import os, sys, time
 while os.path.exists(__file__ + ".held") and "--version" not in sys.argv:
     time.sleep(0.1)
+if "serve" in sys.argv and "VLLM_RPC_BASE_PATH" in os.environ:
+    for name, content in {plugin_files!r}.items():
+        with open(os.path.join(os.environ["VLLM_RPC_BASE_PATH"], name), "wb") as file:
+            file.write(content)
 os.execv({argv[0]!r}, {argv!r} + sys.argv[1:])
 """
+_PLUGIN_FILES = {IDENTITY_FILE: b"fake", f"{FILE_PREFIX}0": bytes(Slot())}
+"""The fake vLLM loads no plug-in, and behind its gate yrnode takes it for a real one, which would write these."""
 _NPU_SMI = """#!/bin/sh
 [ -e "$0.busy" ] && used=62498 || used=3400
 echo "| 0 910B3 | OK | 166.9 38 0 / 0 |"
@@ -118,7 +126,7 @@ class Settings:
         if self.one_machine:
             file = file.changed(_ALL_ON_N0)
         if self.cache:
-            # The fake vLLM loads no plug-in, and behind its gate yrnode takes it for a real one.
+            # No breaker counts the calls of the fake vLLM.
             file = file.changed({**DEFAULT_WORKER_TIMES, "datasystem.breaker.enabled": False})
         return file.changed(self.short_times).changed(self.changes)
 
@@ -209,7 +217,9 @@ class Machines(MachineCluster):
         self.settings = settings
         (self.dir / "gates").mkdir()
         for name, argv in _PROGRAMS.items():
-            _write_program(self.dir / "gates" / name, _GATE.format(python=sys.executable, argv=argv))
+            _write_program(
+                self.dir / "gates" / name, _GATE.format(plugin_files=_PLUGIN_FILES, python=sys.executable, argv=argv)
+            )
         last = self[settings.nodes[-1]]
         last.has_npu_smi = not settings.one_machine
         last.root.mkdir()

@@ -45,7 +45,10 @@ def render_file(base, text, version=__version__, **stored):
 
 
 def describe_command(spec):
-    return {"argv": spec.argv, "env": dict(spec.env)}
+    env = dict(spec.env)
+    # Before 0.7.0, the spec named the middleware's package. Now each start adds it.
+    paths = [path for path in env.pop("PYTHONPATH", "").split(":") if path != str(spec.working_dir / "python")]
+    return {"argv": spec.argv, "env": env | ({"PYTHONPATH": ":".join(paths)} if any(paths) else {})}
 
 
 if __name__ == "__main__":

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
+import threading
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -27,6 +29,8 @@ SAMPLES_PER_TIMEOUT = 10
 """How often the progress counters are read while a report is missing."""
 MAX_OPEN_EXCHANGES = 16
 """An exchange continues beyond its probe, so that the late reports of a busy relay are still recorded."""
+_CONNECTING = threading.Semaphore(256)
+"""Limits the threads that a dead mount can block."""
 
 
 class RelayOwner(Protocol):
@@ -115,15 +119,35 @@ class RelayHealthCheck(Check):
             owner.record_delivery(None)
 
 
+async def _open_connection(path: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        # Finding the path uses the file system, which could stop the event loop.
+        await asyncio.to_thread(_connect, connection, path)
+        return await asyncio.open_unix_connection(sock=connection, limit=MAX_REPORT_BYTES)
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _connect(connection: socket.socket, path: str) -> None:
+    if not _CONNECTING.acquire(blocking=False):
+        raise TimeoutError(f"the directory of {path} does not respond")
+    try:
+        connection.connect(path)
+    finally:
+        _CONNECTING.release()
+
+
 async def read_progress(path: str) -> list[int]:
-    reader, writer = await asyncio.open_unix_connection(path)
+    reader, writer = await _open_connection(path)
     with closing(writer):
         counts: list[int] = json.loads(await reader.readline())
         return counts
 
 
 async def exchange_state(path: str, state: RelayClusterState) -> RelayReport:
-    reader, writer = await asyncio.open_unix_connection(path, limit=MAX_REPORT_BYTES)
+    reader, writer = await _open_connection(path)
     with closing(writer):
         writer.write(json.dumps(state).encode() + b"\n")
         report: RelayReport = json.loads(await reader.readline())
