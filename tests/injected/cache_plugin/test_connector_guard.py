@@ -40,6 +40,9 @@ class Client:
     def batch_put_from_multi_buffers(self, keys):
         return self._call("put", [0] * len(keys))
 
+    def batch_remove(self, keys, force):
+        self.calls.append(("remove", keys, force))
+
     def batch_copy(self, *_):
         return self._call("copy", 0)
 
@@ -177,6 +180,15 @@ def test_only_a_pool_that_serves_no_key_and_is_not_full_opens_the_breaker(call, 
     connector.client.codes[call] = codes
     getattr(connector.backend, call)(KEYS)
     assert connector.state.own.openings == openings
+    wait_until(lambda: not connector.state.is_open)
+
+
+@pytest.mark.parametrize(("codes", "removals"), [([512, -800], [("remove", ["b"], True)]), ([-704, -900], [])])
+def test_only_the_keys_of_a_dead_lender_are_removed(codes, removals):
+    connector = Connector()
+    connector.client.codes["get"] = codes
+    connector.backend.get(KEYS)
+    assert [call for call in connector.client.calls if call[0] == "remove"] == removals
     wait_until(lambda: not connector.state.is_open)
 
 

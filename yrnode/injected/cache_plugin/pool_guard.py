@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -21,6 +22,8 @@ _MEMCACHE_COPIES: dict[str, Operation] = {"batch_get_into_layers": "load", "batc
 """The same for memcache, where each code but 0 is an error."""
 _FULL_POOL_CODES = {-200, -704}
 """Mooncake's codes for no room and for a missing key."""
+_UNREACHABLE = -800
+"""Mooncake's code for a block whose lender does not respond."""
 _MEMCACHE_LOAD_DIRECTIONS = (1, 2)
 """From the pool to the device, and to the host."""
 _FAILED = -1
@@ -78,6 +81,8 @@ class PoolGuard:
             for name, operation in copies.items():
                 if hasattr(client, name):
                     wrap_method(proxy, name, functools.partial(self._copy_blocks, operation, is_error))
+        if hasattr(client, "batch_get_into_multi_buffers"):
+            wrap_method(proxy, "batch_get_into_multi_buffers", functools.partial(_remove_unreachable, client))
         if hasattr(client, "batch_copy"):
             wrap_method(proxy, "batch_copy", self._copy_layer)
         return proxy
@@ -176,6 +181,19 @@ class PoolGuard:
     def _probe(self) -> None:
         if errors := list(filter(_is_negative, self._exists(PROBE_KEYS))):
             raise _describe_codes(errors)
+
+
+def _remove_unreachable(client: Any, load: Callable[..., list[int]], keys: list[str], *args: Any) -> list[int]:
+    """Load from Mooncake, and remove the keys whose lender has died.
+
+    The master would keep them for minutes, in which they fail further loads on each rank and cannot be saved again.
+    """
+    codes = load(keys, *args)
+    if unreachable := [key for key, code in zip(keys, codes, strict=False) if code == _UNREACHABLE]:
+        # Earlier clients cannot remove a key that a lookup has just leased.
+        with contextlib.suppress(AttributeError, TypeError):
+            client.batch_remove(unreachable, force=True)
+    return codes
 
 
 def _is_negative(code: int) -> bool:
