@@ -79,17 +79,18 @@ async def test_an_error_has_the_words_of_the_rank(tmp_path, status):
 
 
 @pytest.mark.parametrize(
-    ("reason", "params", "warns"),
+    ("reason", "params"),
     [
-        (DIED, {"is_decode": True}, True),
-        ("a failed test", {"is_decode": True}, False),
-        (DIED, {"is_decode": True, "hands_off": True}, False),
-        (DIED, {}, False),
+        (DIED, {"is_decode": True}),
+        ("a failed test", {"is_decode": True}),
+        (DIED, {"is_decode": True, "hands_off": True}),
+        (DIED, {}),
     ],
 )
-async def test_decode_without_the_middleware_warns_of_wrong_responses(tmp_path, reason, params, warns):
+async def test_a_rank_without_resumption_names_the_reason(tmp_path, reason, params):
+    """Decode gives no wrong response then, because its engine fails a preempted request."""
     (tmp_path / switch.OFF_FILE).write_text(reason)
     check = CheckWithoutNode(None, "", tmp_path)
     check.params |= params
     result = await check.probe(SimpleNamespace(is_ready=True))
-    assert ("wrong response" in result.detail) == warns
+    assert result.detail == f"it serves without resumption: {reason}"
