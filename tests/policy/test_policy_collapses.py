@@ -284,6 +284,7 @@ def test_prefill_restarts_first(groups: str, steps: str, routed: str, restarts: 
         ("update a1; start a1; pass a1; forget a1", "a1 a2"),
         ("add a1; start a1", "a2"),
         ("stop a1; start a1", "a2"),
+        ("stop a1; start a1; stumble a1; wait 999", "a1 a2"),
         ("crash a1; start a1", "a1 a2"),
     ],
 )

@@ -67,7 +67,7 @@ def detect_bare_router(snapshot: Snapshot) -> FoundProblems:
     running = snapshot.revisions.of_router
     if ROUTER not in snapshot.components or running is None or not running.has_bare_router:
         return {}
-    detail = "alone, it can give wrong responses with status 200, and lets any client add a backend"
+    detail = "alone, it can give wrong responses with status 200, and may let any client add a backend"
     return {ROUTER: Cause(Reason.NO_RELAY, "the router runs without the relay, as in yrnode 0.6.0", detail)}
 
 

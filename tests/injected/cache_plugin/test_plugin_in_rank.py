@@ -10,6 +10,7 @@ from tests.programs.conftest import by_name
 from tests.support.cluster_file import STORE, ClusterFile
 from tests.support.waiting import scale
 from yrnode.injected.cache_plugin.bridge import SDK_MODULE
+from yrnode.injected.cache_plugin.copy_progress import PROGRESS_PREFIX
 from yrnode.injected.cache_plugin.stores import BACKEND_MODULE, CONNECTOR_MODULE
 from yrnode.model.errors import UsageError
 from yrnode.programs.rollout_targets import select_revision_settings
@@ -48,6 +49,7 @@ class AscendStoreConnector:
         from {BACKEND_MODULE} import YuanrongBackend
         self.client = YuanrongBackend(lazy_init=False).client
     def get_block_ids_with_load_errors(self): pass
+    def get_num_new_matched_tokens(self): return 128, False
     def bind_connector_metadata(self, metadata): pass
     def wait_for_save(self):
         self.client.mset_d2h([str(self.computed)], [SimpleNamespace(blob_list=[])])
@@ -105,6 +107,18 @@ def test_without_its_shared_files_a_rank_starts_and_does_not_use_the_cache(run_r
     script = "print(*connector.client.batch_is_exist(['key']))"
     assert run_rank(script=script)[0] == 1
     assert run_rank(script=script, directory=tmp_path / "missing") == (0, None)
+
+
+@pytest.mark.parametrize(("has_guarded_worker", "tokens"), [(True, 128), (False, 0)])
+def test_with_ray_the_scheduler_loads_only_if_the_workers_have_the_plugin(run_rank, has_guarded_worker, tokens):
+    script = f"""
+import pathlib, yrnode_cache.settings
+if not {has_guarded_worker}:
+    next(pathlib.Path(yrnode_cache.settings.read_settings().directory).glob("{PROGRESS_PREFIX}*")).unlink()
+parallel.distributed_executor_backend = "ray"
+print(AscendStoreConnector(config, Of(name="SCHEDULER"), None).get_num_new_matched_tokens()[0])
+"""
+    assert run_rank(script=script)[0] == tokens
 
 
 @pytest.mark.parametrize("situation", [{}, {"breaker": {"enabled": False}}])

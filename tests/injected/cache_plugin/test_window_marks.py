@@ -5,6 +5,7 @@ from types import SimpleNamespace as Of
 import pytest
 
 from yrnode.injected.cache_plugin.released_windows import mark_released_blocks
+from yrnode.injected.cache_plugin.shared_state import SharedState, Slot
 from yrnode.injected.cache_plugin.stores import CONNECTOR_MODULE
 
 KNOWN = ([1, 2, 3], [4, 5, 6], [7, 8, 9])
@@ -28,7 +29,20 @@ def test_which_blocks_are_saved(table, own_side, expected):
     connector.build_connector_meta = lambda _: Of(requests=[request])
     coordinator = Of(single_type_managers=[Of(), Of(sliding_window=256), Of()])
     manager = Of(coordinator=coordinator, get_block_ids=lambda _: ([1, 2, 3], table, [0, 0, 9]))
-    mark_released_blocks(Of(kv_cache_manager=manager), connector)
+    state = SharedState([Slot()], 0)
+    mark_released_blocks(Of(kv_cache_manager=manager), connector, state)
     connector.build_connector_meta(None)
     assert request.block_ids_by_group == [KNOWN[0], expected, KNOWN[2]]
     assert KNOWN[1] == [4, 5, 6], "the store's own list of the request stays complete"
+    assert not state.is_disabled
+
+
+def test_a_store_without_lists_for_each_group_is_turned_off_before_its_first_save():
+    connector = type("Connector", (), {"__module__": CONNECTOR_MODULE, "use_layerwise": False})()
+    connector.connector_scheduler = Of()
+    connector.build_connector_meta = lambda _: Of(requests=[Of(req_id="r", can_save=True, block_ids=[4])])
+    manager = Of(coordinator=Of(single_type_managers=[Of(sliding_window=256)]), get_block_ids=lambda _: ([4],))
+    state = SharedState([Slot()], 0)
+    mark_released_blocks(Of(kv_cache_manager=manager), connector, state)
+    assert connector.build_connector_meta(None).requests
+    assert state.is_disabled

@@ -468,7 +468,7 @@ ADVICE = {
     Reason.HANDOFF_FAILED: _act(
         "prefill 到 decode 的交接失败",
         "set router.kind: ascend-proxy with its script, or use the previous vLLM; nothing restarts",
-        "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script 和 relay），或回退 vLLM；不会因此重启。",
+        "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script），或回退 vLLM；不会因此重启。",
         RunbookSection("The handoff fails", "交接失败"),
         condition="the relay [cannot hand a prompt from prefill to decode](../runbook.md#the-handoff-fails)",
     ),
@@ -500,8 +500,8 @@ ADVICE = {
     ),
     Reason.REFUSED_SETTINGS: _act(
         "配置存在已知问题",
-        "correct the cluster file, which is refused at its next change otherwise; nothing restarts for this",
-        "需要处理：请修正集群文件，否则下次修改该文件时将被拒绝；yrnode 不会因此重启任何组件。",
+        "correct the cluster file, or responses may be wrong; other changes are refused; nothing restarts for this",
+        "需要处理：请修正集群文件，否则响应可能出错，其他修改也会被拒绝；yrnode 不会因此重启任何组件。",
         RunbookSection("A file that has served is refused", "已在使用的集群文件被拒绝"),
         "yrnode apply --rollout",
         condition="a file that has served has settings that [a first start would refuse](checks.md#refusals)",

@@ -76,11 +76,18 @@ def _initialize_connector(
         construct()
     with disabling_cache_on_error(state):
         if not is_worker:
+            if parallel.distributed_executor_backend == "ray" and not _has_guarded_worker(settings):
+                state.disable_cache("Ray has started the workers without yrnode's cache plug-in")
             guard.attach_to_scheduler()
             return
         guard.attach_to_worker()
         if _hides_background_failures(connector):
             report_failed_blocks(connector)
+
+
+def _has_guarded_worker(settings: Settings) -> bool:
+    """Return whether a worker on this node has the plug-in. They create their connectors before the scheduler."""
+    return any(Path(settings.directory).glob(f"{PROGRESS_PREFIX}*"))
 
 
 def _open_state(settings: Settings, parallel_config: Any, *, is_worker: bool) -> tuple[SharedState, CopyProgress]:
@@ -127,7 +134,7 @@ def _guard_scheduler(scheduler: Any, connector: Any, state: SharedState) -> None
         AsyncLoadGuard(scheduler, connector.connector_scheduler).attach()
     if _hides_background_failures(connector):
         discard_failed_loads(scheduler)
-    released_windows.mark_released_blocks(scheduler, connector)
+    released_windows.mark_released_blocks(scheduler, connector, state)
     spans_nodes = _may_span_nodes(scheduler.vllm_config.parallel_config)
     SchedulerGuard(scheduler, state, spans_nodes=spans_nodes).attach(connector)
     if spans_nodes and not loads_in_background(connector) and _pushes_blocks(scheduler):

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 from yrnode.injected.cache_plugin.hybrid_loads import NULL_BLOCK
+from yrnode.injected.cache_plugin.patching import disabling_cache_on_error
+from yrnode.injected.cache_plugin.shared_state import SharedState
 from yrnode.injected.cache_plugin.stores import CONNECTOR_MODULE
 from yrnode.injected.hooks import wrap_method
 
@@ -19,7 +21,7 @@ _AWAITS_SAVES = "yrnode_awaits_saves"
 _WINDOW_SETTINGS = ("sliding_window", "attention_chunk_size")
 
 
-def mark_released_blocks(scheduler: Any, connector: Any) -> None:
+def mark_released_blocks(scheduler: Any, connector: Any, state: SharedState) -> None:
     """Make the scheduler's connector name the placeholder for each block that its request has released."""
     manager = scheduler.kv_cache_manager
     groups = enumerate(manager.coordinator.single_type_managers)
@@ -30,8 +32,9 @@ def mark_released_blocks(scheduler: Any, connector: Any) -> None:
     def build_metadata(build: Callable[..., Any], scheduler_output: Any) -> Any:
         metadata = build(scheduler_output)
         setattr(metadata, _AWAITS_SAVES, True)
-        for request in metadata.requests:
-            if request.can_save:
+        # 0.18 has no list for each group, and cannot skip a block.
+        with disabling_cache_on_error(state):
+            for request in (each for each in metadata.requests if each.can_save):
                 tables = manager.get_block_ids(request.req_id)
                 request.block_ids_by_group = [
                     _drop_released(known, tables[at]) if at in windows else known

@@ -227,7 +227,7 @@ def list_passed_despite(group: GroupView, snapshot: Snapshot) -> tuple[str, ...]
 
 
 def lacks_first_probes(group: GroupView, snapshot: Snapshot) -> bool:
-    """Whether a rank of this node has failed its first probes, or may still complete them in time.
+    """Whether a rank of this node may still pass its first probes in time, or has a failure that is acted on.
 
     It is false if no other group depends on that, which saves each node of a large group a write.
     """
@@ -235,9 +235,13 @@ def lacks_first_probes(group: GroupView, snapshot: Snapshot) -> bool:
     if group.name not in snapshot.router_layout.replicas and not (layout and layout.peers):
         return False
     ranks = wrong_answers.list_probed_ranks(group, snapshot)
-    histories = (rank.checks[wrong_answers.ANSWERS_CHECK] for rank in ranks)
-    is_in_time = group.ready_since is None or snapshot.now - group.ready_since < FIRST_PROBES_S
-    return any(not history.passed and (history.failing or is_in_time) for history in histories)
+    untested = [rank for rank in ranks if not rank.checks[wrong_answers.ANSWERS_CHECK].passed]
+    if group.ready_since is None or snapshot.now - group.ready_since < FIRST_PROBES_S:
+        return bool(untested)
+    if group.record.rollout.may_return:
+        return any(rank.checks[wrong_answers.ANSWERS_CHECK].failing for rank in untested)
+    # A single failing kind restarts nothing, so the group would wait for ever.
+    return any(map(wrong_answers.has_collapsed, untested))
 
 
 def must_hold_clients(group: str, snapshot: Snapshot) -> bool:
