@@ -32,7 +32,7 @@ def list_groups(node):
     return [each["component"].split("/")[1] for each in list_problems(node)]
 
 
-def test_only_the_groups_that_lack_a_protection_are_named_until_they_restart(lab, tmp_path):
+def test_only_the_groups_that_lack_a_protection_are_named_until_they_restart(lab, tmp_path, tmp_path_factory):
     keys = {
         "plain": {"kv_connector": STORE},
         "hybrid": {"kv_connector": STORE, "model": "hybrid"},
@@ -44,7 +44,7 @@ def test_only_the_groups_that_lack_a_protection_are_named_until_they_restart(lab
         name: build_group(lab, {"n0": 1}, devices={"n0": [at]}, port=6600 + at, **own)
         for at, (name, own) in enumerate(keys.items())
     }
-    env = lab.device_env | {"ASCEND_LAB_FAULTS": str(tmp_path)}
+    env = lab.device_env | {"ASCEND_LAB_FAULTS": str(tmp_path_factory.mktemp("faults"))}
     file = build_cluster_file(lab, groups, env=env, cache=True).changed(configure_memcache(tmp_path))
     with running(file, 1, kind=partial(UpgradedLabNode, VERSION_0_6_0)) as nodes:
         node = nodes["n0"]
