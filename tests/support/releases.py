@@ -27,7 +27,7 @@ VERSIONS = {
     VERSION_0_5_0: "0.5.0",
 }
 """Of the releases whose daemon can be replaced while its components run."""
-LAST_RELEASE = list(VERSIONS)[-1]
+LAST_RELEASE = VERSION_0_6_0
 _PROGRAMS = ("etcd", "etcdctl", "dscli")
 _SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"
 

@@ -17,7 +17,6 @@ from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSI
 from tests.support.revisions import apply_changes, run_command
 from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
 from yrnode import __version__
-from yrnode.compat.deprecated.names import COMPONENT_VARIABLES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
@@ -62,7 +61,7 @@ def read_command(cluster):
     commands = ({*(word for word in rank.cmdline() if word.startswith("--")), *rank.environ()} for rank in ranks)
     # The deprecated names only repeat the marks of an instance, which vLLM does not read.
     # PYTHONPATH names the plug-in, which each upgraded node gives to its own ranks at once.
-    first, second = (command - {*COMPONENT_VARIABLES, "PYTHONPATH"} for command in commands)
+    first, second = (command - {"PYTHONPATH"} for command in commands)
     assert first == second
     return first
 

@@ -54,6 +54,7 @@ EDITS = {
     VERSION_0_3_0: ({"groups.p.args.max-num-seqs": 16},),
     VERSION_0_4_0: ({"groups.p.args.max-num-seqs": 16},),
     VERSION_0_5_0: ({"groups.p.args.max-num-seqs": 16},),
+    LAST_RELEASE: ({"groups.p.args.max-num-seqs": 16},),
 }
 """They restart only `p`."""
 PROMPT_WORDS = 2000

@@ -249,7 +249,7 @@ def test_an_event_with_several_meanings_gets_the_right_one(tmp_path, old, new):
 
 
 def test_the_tables_lead_to_known_names():
-    assert set(event_log._TYPES.values()) <= set(EventType)
+    assert set(event_log.EVENT_TYPES.values()) <= set(EventType)
     assert set(records._REASONS.values()) <= set(Reason)
 
 

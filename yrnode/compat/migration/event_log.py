@@ -7,7 +7,6 @@ import json
 from pathlib import Path
 from typing import Any
 
-from yrnode.compat.deprecated.names import EVENT_TYPES
 from yrnode.compat.migration.format_mark import read_file
 from yrnode.compat.migration.records import DAMAGE, convert_reason
 from yrnode.model.event import Event
@@ -15,12 +14,48 @@ from yrnode.model.json_text import parse_object
 from yrnode.telemetry.event_file import EVENTS_FILE, format_event_line, get_rotated_path, parse_event
 
 _UNCHANGED_KEYS = {"seq", "at", "instance", "generation", "culprit"}
-_TYPES = {old: new for new, old in EVENT_TYPES.items()} | {
-    "ready": "ready",
+EVENT_TYPES = {
+    "clean": "cleaning",
+    "start": "starting",
+    "recover": "recovered",
+    "stop": "stopping",
+    "rest": "stopped",
+    "wait": "backing-off",
+    "give-up": "failed",
+    "late": "starting-slowly",
+    "bump": "group-restarting",
+    "go": "group-starting",
+    "fail": "group-failed",
+    "put-back": "group-record-restored",
+    "forgive": "group-failures-reset",
+    "heed": "request-accepted",
+    "refused": "request-rejected",
+    "unfence": "fence-removed",
+    "record": "state-file-problem",
+    "held-up": "action-failed",
+    "round-failed": "reconcile-failed",
+    "closing": "shutting-down",
+    "clock": "clock-changed",
     "protocol": "protocol-mismatch",
+    "lost": "events-skipped",
+    "available": "etcd-available",
+    "unavailable": "etcd-unavailable",
+    "replaced": "etcd-data-lost",
+    "refuses-writes": "etcd-writes-rejected",
+    "takes-writes": "etcd-writes-accepted",
+    "not-ready": "node-not-ready",
+    "member-in": "backend-added",
+    "member-out": "backend-removed",
     "left-router": "rank-deregistered",
+    "member-new": "etcd-cluster-created",
+    "member-start": "etcd-member-starting",
+    "member-join": "etcd-member-joining",
+    "member-aside": "etcd-data-set-aside",
+    "member-remove": "etcd-member-removed",
+    "member-add": "etcd-member-added",
+    "member-wait": "etcd-member-waiting",
 }
-"""These three have a second meaning, see `_convert_type`."""
+"""By the type in format 1. `ready`, `protocol` and `left-router` have a second meaning, see `_convert_type`."""
 _ETCD_TYPES = ("available", "unavailable", "replaced", "refuses-writes", "takes-writes")
 """The events whose target was `store`, which may also be the name of a group."""
 
@@ -65,4 +100,4 @@ def _convert_type(what: str, target: str, reason: str, text: str) -> str:
         return "protocol-mismatch-resolved"
     if what == "left-router" and text.startswith("it may still be in the router"):
         return "deregistration-failed"
-    return _TYPES.get(what, what)
+    return EVENT_TYPES.get(what, what)
