@@ -19,6 +19,7 @@ PATHS = (
     "/",
     "/livez",
     "/readyz",
+    "/health",
     "/status",
     "/incidents",
     "/starts",

@@ -44,12 +44,13 @@ async def test_livez_reports_whether_the_reconcile_loop_runs(node, tcp):
     assert await get(tcp, "/livez") == (503, {"alive": False})
 
 
-async def test_readyz_has_the_reasons(node, tcp):
-    assert await get(tcp, "/readyz") == (200, {"ready": True, "reasons": []})
+@pytest.mark.parametrize("path", ["/readyz", "/health"])
+async def test_readiness_has_the_reasons(node, tcp, unix, path):
+    assert await get(tcp, path) == await get(unix, path) == (200, {"ready": True, "reasons": []})
     node.state = snapshot(
         view("worker", Tier.CACHE, ComponentState.FAILED, cause=Cause(Reason.EXITED, "exit code 1"))
     )
-    code, answer = await get(tcp, "/readyz")
+    code, answer = await get(tcp, path)
     assert code == 503
     assert answer["ready"] is False
     assert "exit code 1" in answer["reasons"][0]
@@ -148,7 +149,7 @@ async def test_requests_with_a_name_of_this_node_are_accepted(tcp, host):
 
 async def test_monitoring_may_use_any_host_name(tcp):
     """Such as a DNS alias, or the name of a proxy."""
-    for path in ("/livez", "/readyz", "/metrics"):
+    for path in ("/livez", "/readyz", "/health", "/metrics"):
         async with tcp.get(path, headers={"Host": "monitoring.example"}) as answer:
             assert answer.status == 200
 

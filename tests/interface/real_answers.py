@@ -132,7 +132,7 @@ class Scenario:
             self._run(command)
         if "choice probe router" in self.lines:
             self._run("probe router")
-        for path in ("/livez", "/routerz", "/cache?window=30", "/logs?name=etcd", "/location"):
+        for path in ("/livez", "/health", "/routerz", "/cache?window=30", "/logs?name=etcd", "/location"):
             self._request("GET", path)
         for path in ("/traffic", "/npus", "/prometheus/targets"):
             self._request("GET", path)

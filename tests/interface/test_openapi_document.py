@@ -38,7 +38,7 @@ def test_the_answers_of_a_node_with_a_start_an_incident_and_a_pending_rollout_ma
     with served(tmp_path) as api:
         api.loop.call_soon_threadsafe(emit_incident, api.node, "serve/1", EventType.INCIDENT_CLOSED)
         for api.node.state in list_snapshots():
-            for path in ("/livez", "/readyz", "/status", "/incidents", "/starts", "/cache", "/events"):
+            for path in ("/livez", "/readyz", "/health", "/status", "/incidents", "/starts", "/cache", "/events"):
                 with contextlib.closing(SocketConnection(api.path)) as connection:
                     connection.request("GET", path)
                     errors |= list_violations(f"GET {path}", [json.load(connection.getresponse())])

@@ -55,7 +55,7 @@ CACHE_PERIOD_S = 5.0
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """prometheus-client's own constant depends on its version."""
 READ_METHODS = ("GET", "HEAD")
-MONITORED = ("/livez", "/readyz", "/routerz", "/metrics")
+MONITORED = ("/livez", "/readyz", "/health", "/routerz", "/metrics")
 """Monitoring may reach these through a proxy or a DNS alias, so they accept every `Host` header."""
 
 NODE = web.AppKey("node", NodeHandle)
@@ -429,6 +429,7 @@ READ_ROUTES = {
     "GET /readyz": Route(
         "whether this node is ready; 503 if not", _get_readyz, "status.ReadinessJson", is_probe=True
     ),
+    "GET /health": Route("the same as `/readyz`", _get_readyz, "status.ReadinessJson", is_probe=True),
     "GET /routerz": Route(
         "whether this node's router serves; 503 if not", _get_routerz, "status.RouterProbeJson", is_probe=True
     ),
