@@ -12,7 +12,6 @@ import pytest
 from tests.policy.incident_snapshots import add_problem, cluster, fault, get_status, incident, starting
 from tests.policy.snapshots import ME
 from yrnode.cli.status_summary import format_summary
-from yrnode.compat.deprecated.event_subjects import add_subject
 from yrnode.explain.incidents.repetition import find_repetitions
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS, describe_pattern
 from yrnode.explain.incidents.signature import DEVICE_ERRORS, REQUEST_ERRORS, compute_signature
@@ -50,9 +49,8 @@ def closed(
     return Event(0, BEGIN + at + 20, name, T.INCIDENT_CLOSED, "", "", incident=summary)
 
 
-def event(at: float, target: str, kind: EventType, message: str = "", reason: str = "") -> Event:
-    """One of version 0.3.0, whose subject is in its message."""
-    return add_subject(Event(0, BEGIN + at, target, kind, reason, message))
+def event(at: float, target: str, kind: EventType, message: str = "", reason: str = "", subject: str = "") -> Event:
+    return Event(0, BEGIN + at, target, kind, reason, message, subject=subject)
 
 
 def worker_exit(at: float) -> Event:
@@ -191,7 +189,7 @@ CASES: dict[str, tuple[list[Event], Snapshot, list[str]]] = {
     "the NPU that the driver reports": (
         [
             *series(*different()),
-            *(event(at + 3, "rank/serve/0", T.SYSTEM_DETAIL, "NPU 5: link DOWN") for at in TIMES),
+            *(event(at + 3, "rank/serve/0", T.SYSTEM_DETAIL, "NPU 5: link DOWN", subject="5") for at in TIMES),
         ],
         layout(npus=8),
         ["3 a fault of the same device: NPU 5 of rank/serve/0 on a"],
@@ -235,9 +233,8 @@ NEIGHBOURS = {
     "a restart of worker on b": worker_exit,
     "a restart of prefill": lambda at: event(at, "prefill", T.GROUP_RESTARTING),
     "an etcd outage": lambda at: event(at, "etcd", T.ETCD_AVAILABLE, "after an outage of 900.0 s"),
-    "an outage of the mount /mnt": lambda at: event(at, "node", T.CHECK_FAILED, MOUNT),
-    "the node's check of log_dir failed": lambda at: event(at, "node", T.CHECK_FAILED, "log_dir /x is full"),
-    "an outage of the mount /data": lambda at: replace(event(at, "node", T.CHECK_FAILED, "any"), subject="/data"),
+    "an outage of the mount /mnt": lambda at: event(at, "node", T.CHECK_FAILED, MOUNT, subject="/mnt"),
+    "the node's check of log_dir failed": lambda at: event(at, "node", T.CHECK_FAILED, subject="log_dir"),
     "a resource was nearly used up": lambda at: event(at, "node", T.CHECK_FAILED, "", "resource-low"),
     "node c became unreachable": lambda at: event(at, "c", T.NODE_UNREACHABLE),
     "a clock change or a host stall": lambda at: event(at, "yrnode", T.CLOCK_CHANGED),

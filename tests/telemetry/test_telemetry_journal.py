@@ -86,10 +86,9 @@ def test_an_event_has_fields_to_filter_by():
         "YRNODE_REASON": "exited",
         "YRNODE_INSTANCE": "ab12",
         "YRNODE_GENERATION": "3",
-        "YRNODE_WHAT": "stop",
     }
     event = events.emit("yrnode", EventType.SHUTTING_DOWN, Cause(Reason.SHUTDOWN, "requested"))
-    assert list(build_journal_fields(event)) == ["YRNODE_TARGET", "YRNODE_TYPE", "YRNODE_REASON", "YRNODE_WHAT"]
+    assert list(build_journal_fields(event)) == ["YRNODE_TARGET", "YRNODE_TYPE", "YRNODE_REASON"]
 
 
 SCRIPT = """
@@ -116,7 +115,6 @@ def test_log_records_go_to_the_journal_and_not_also_to_stderr(journal, run_in_jo
         "SYSLOG_IDENTIFIER": "yrnode",
         "YRNODE_TARGET": "worker",
         "YRNODE_TYPE": "stopping",
-        "YRNODE_WHAT": "stop",
         "YRNODE_REASON": "exited",
         "YRNODE_INSTANCE": "ab12",
         "YRNODE_GENERATION": "3",

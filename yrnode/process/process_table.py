@@ -15,7 +15,6 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from yrnode.compat.deprecated.variables import add_component_variables
 from yrnode.model.redaction import redact_service, shorten_text
 from yrnode.model.secrets import redact_argv
 
@@ -131,7 +130,7 @@ class InstanceMarks(NamedTuple):
     token: str = ""
 
     def to_environment(self) -> dict[str, str]:
-        return add_component_variables(dict(zip(_MARK_VARIABLES, self, strict=True)))
+        return dict(zip(_MARK_VARIABLES, self, strict=True))
 
 
 class ProcessTable:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from yrnode.compat.deprecated.variables import add_journal_fields
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary
@@ -163,4 +162,4 @@ def build_journal_fields(event: Event) -> dict[str, str]:
         "YRNODE_INSTANCE": event.instance,
         "YRNODE_GENERATION": str(event.generation or ""),
     }
-    return add_journal_fields({name: value for name, value in fields.items() if value})
+    return {name: value for name, value in fields.items() if value}

@@ -6,8 +6,6 @@ import os
 import signal
 from collections.abc import Mapping
 
-from yrnode.compat.deprecated.variables import translate_daemon_variables
-
 INIT_PID_VARIABLE = "YRNODE_INIT_PID"
 """The pid of the init process. A process whose parent has this pid is the daemon, and does not become an init
 itself."""
@@ -21,7 +19,7 @@ arrives before the daemon can handle it is kept, and does not kill the daemon.""
 
 def is_child_of_init(environ: Mapping[str, str] = os.environ) -> bool:
     """Whether the parent of this process is yrnode's own init process."""
-    return translate_daemon_variables(environ).get(INIT_PID_VARIABLE) == str(os.getppid())
+    return environ.get(INIT_PID_VARIABLE) == str(os.getppid())
 
 
 def unblock_signals(*signals: signal.Signals) -> None:

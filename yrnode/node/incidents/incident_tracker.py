@@ -6,7 +6,6 @@ import math
 from collections import deque
 from dataclasses import replace
 
-from yrnode.compat.deprecated.event_subjects import add_subject
 from yrnode.explain.incidents import history, lost_machines, open_incidents
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
@@ -131,7 +130,7 @@ class IncidentTracker:
         is_first = not self._last_seq
         self._last_seq = self._events.last_seq
         if is_first or any(event.incident or event.type is EventType.SYSTEM_DETAIL for event in new):
-            self._node_state.repetitions = find_repetitions(list(map(add_subject, self._kept)), snapshot)
+            self._node_state.repetitions = find_repetitions(list(self._kept), snapshot)
 
     def _record_open(self, name: str, summary: IncidentSummary, snapshot: Snapshot) -> None:
         known = self._open.get(name)

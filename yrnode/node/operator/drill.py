@@ -13,7 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated import names as deprecated_names
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
@@ -176,7 +175,7 @@ def _is_fake_vllm(process: ProcessInfo) -> bool:
     for pid in (process.pid, process.ppid):
         with contextlib.suppress(OSError):
             arguments += Path(f"/proc/{pid}/cmdline").read_bytes()
-    return b"yrnode.fake_vllm" in arguments or deprecated_names.FAKE_VLLM_MODULE.encode() in arguments
+    return b"yrnode.fake_vllm" in arguments
 
 
 def describe_drill_impact(node_state: NodeState, drill: str, target: str, accepted: bool) -> DrillImpactJson:
