@@ -12,7 +12,6 @@ import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
 from tests.support.cluster_file import ClusterFile
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.hosts.bundles import Bundles
 from yrnode.deploy.hosts.datasystem import stage_datasystem
 from yrnode.deploy.hosts.findings import merge_findings
@@ -22,7 +21,6 @@ from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.check_params import WorkerParams
 from yrnode.model.errors import CommandFailed
-from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
 from yrnode.programs.base.preflight.finding import Executable
 from yrnode.programs.base.preflight.programs import check_programs
 
@@ -123,12 +121,6 @@ def test_a_given_wheel_must_fit_the_ranks(tmp_path):
     for given in (foreign, Path(sys.executable)):
         with pytest.raises(CommandFailed, match=r"needs a wheel .* Python 3\.12 on aarch64"):
             Bundles(None, {"dscli": given}).build_datasystem(ARM)
-
-
-def test_a_given_wheel_waits_for_the_last_upgrade():
-    text = FILE + "deploy: {programs: {dscli: /wheels}}"
-    newer = find_newer_settings(parse_for_host(text), text, FOURTH_VERSION, {})
-    assert newer == {"deploy.programs.dscli": FIFTH_VERSION}
 
 
 def test_components_do_not_depend_on_the_link_to_the_copy(tmp_path):

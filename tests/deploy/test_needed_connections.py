@@ -6,7 +6,6 @@ import pytest
 
 from tests.support.cluster_file import ClusterFile
 from tests.support.pages import ROOT
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.packets import VRRP
 from yrnode.deploy.checks.network_needs import SAMPLE_PORT, choose_connections
@@ -147,11 +146,6 @@ def test_a_finding_has_both_ends_and_the_command():
     assert finding.message == "n1 (10.0.0.2) is unreachable from n0 on 2380/tcp (etcd's peer port)"
     change = "--zone=trusted --add-source=10.0.0.1 --add-source=10.0.0.3 --add-source=10.0.0.4"
     assert finding.line.endswith(f"run on n1: firewall-cmd {change} && firewall-cmd --permanent {change}")
-
-
-def test_an_earlier_version_does_not_get_the_new_name():
-    text = build_text({"warn_only": ["connections"]})
-    assert find_newer_settings(parse_for_host(text), text, "0.4.0", {}) == {"warn_only: connections": "0.5.0"}
 
 
 def test_the_agent_survives_an_error_in_a_call_without_arguments():

@@ -121,21 +121,18 @@ def test_a_failure_since_the_plan_holds_the_round_back(changes, outages):
         ("g", "cleaning", 0, "device-busy 05", "fails"),
     ],
 )
-@pytest.mark.parametrize("is_earlier_daemon", [False, True])
-def test_when_a_new_container_has_failed(group, state, failures, problem, outcome, is_earlier_daemon):
+def test_when_a_new_container_has_failed(group, state, failures, problem, outcome):
     kind, _, minute = problem.partition(" ")
     failure = {"reason": "exited", "message": "exited", "detail": ""} if failures else None
     component = {"group": group, "state": state, "failures": failures, "last_failure": failure}
     shown = {"node": "a", "component": "c", "kind": kind, "text": kind, "since": f"2026-01-01T00:{minute}:00.000Z"}
-    if not is_earlier_daemon:
-        component["fault"] = shown if problem else None
+    component["fault"] = shown if problem else None
     status = {
         "node": "a",
         "at": "2026-01-01T00:10:00.000Z",
         "components": {"c": {**component, "should_run": True, "checks": {}, "reason": ""}},
         "groups": {group: {"state": "running", "failures": failures}},
         "cluster_groups": {},
-        "problems": [shown] if problem and is_earlier_daemon else [],
     }
     assert any(list_failures(status, ["g"], ())) == (outcome == "fails")
     assert outcome == "fails" or any(list_awaited(status, ["g"], ())) == (outcome == "waits")
@@ -147,8 +144,7 @@ def test_when_a_new_container_has_failed(group, state, failures, problem, outcom
         ({"status": "unknown", "is_awaited": True}, True),
         ({"status": "unknown", "is_awaited": False}, False),
         ({"status": "fail", "is_awaited": False}, True),
-        ({"status": "unknown"}, True),
-        ({"status": "ok"}, False),
+        ({"status": "ok", "is_awaited": False}, False),
     ],
 )
 def test_only_a_check_of_answers_that_can_test_is_awaited(answers, waits):

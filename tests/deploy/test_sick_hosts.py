@@ -14,9 +14,7 @@ from yrnode.deploy.checks.sick_hosts import check_hosts
 from yrnode.deploy.hosts import health
 from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.fleet import HostsFailed
-from yrnode.deploy.plan import plan
 from yrnode.deploy.plan.deploy_run import CheckOptions
-from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.errors import CommandFailed
 from yrnode.model.lifecycle import ComponentState
@@ -132,17 +130,6 @@ def test_a_deployment_ends_without_waiting_for_a_fenced_node(both, fenced, serve
     status = read_status(two)
     assert (health.is_serving(status) and not health.list_troubles(status)) is serves
     assert bool(health.find_need_for_action(status)) is not serves
-
-
-def test_a_key_that_the_fenced_node_cannot_read_is_refused_before_any_change():
-    old, new = (two := TwoRevisions({"deploy.image": "serving:2"})).loaded
-    nodes = [ObservedNode("a", status=(status := read_status(two)))]
-    site = ObservedHosts("cluster.yaml", new.revision.text, new.cluster, nodes, left_out={"c": "fenced"})
-    status["versions"]["reached"] = "0.3.0"
-    with pytest.raises(CommandFailed, match=r"deploy needs yrnode 0.4.0 on all nodes, also on c; .* --image"):
-        plan._reject_newer_settings(site, old.cluster, old.revision.text)
-    status["versions"]["reached"] = "0.4.0"
-    plan._reject_newer_settings(site, old.cluster, old.revision.text)
 
 
 def test_a_fence_that_does_not_end_leaves_its_node_out():

@@ -1,4 +1,4 @@
-"""Deploy reads the same facts from the keys of today's status, and from the messages of 0.3.0."""
+"""Deploy reads its facts from the keys of the status, and not from the wording of messages."""
 
 import contextlib
 from dataclasses import replace
@@ -16,7 +16,6 @@ from tests.policy import test_policy_routers as routers
 from tests.policy.incident_snapshots import get_status, lose
 from tests.policy.snapshots import ME
 from yrnode.api.status import build_status
-from yrnode.compat.deprecated.messages import read_command
 from yrnode.deploy import steps
 from yrnode.deploy.hosts import health
 from yrnode.deploy.hosts.findings import merge_findings
@@ -35,21 +34,17 @@ REWORDED = "other words"
 
 
 @pytest.mark.parametrize(
-    ("reason", "command", "verb", "is_of_deploy"),
+    ("reason", "command", "is_of_deploy"),
     [
-        (REWORDED, OperatorCommand("drain", REQUEST_MARK, 2), "drain", True),
-        (REWORDED, OperatorCommand("stop", f"not {REQUEST_MARK}", 2), "stop", False),
-        # Requests of 0.3.0. The last one has copied the command of the request before it.
-        (f"drain requested by root on b: {REQUEST_MARK}", None, "drain", True),
-        ("drain requested by root on b", None, "drain", False),
-        ("stop requested by root on b: a new kernel", OperatorCommand("drain", REQUEST_MARK, 1), "stop", False),
+        (REWORDED, OperatorCommand("drain", REQUEST_MARK, 2), True),
+        (REWORDED, OperatorCommand("stop", f"not {REQUEST_MARK}", 2), False),
+        ("drain requested by root on b", None, False),
     ],
 )
-def test_the_command_that_has_stopped_a_node(reason, command, verb, is_of_deploy):
+def test_the_command_that_has_stopped_a_node(reason, command, is_of_deploy):
     two = TwoRevisions({})
     two.state.accept_request("a", OperatorRequest(2, should_run=False, reason=reason, command=command))
     status = read_status(two)
-    assert read_command("a", status)["verb"] == verb
     assert is_drained_by_deploy(status) is is_of_deploy
     assert list_stopped_by_operator(status) == (set() if is_of_deploy else {"a"})
 
@@ -79,9 +74,6 @@ def test_a_target_is_left_out_only_if_a_sick_host_rejects_it(findings, left_out)
     (target,) = (each for each in status["config"]["targets"] if each["pending"])
     target["rejection"] = REWORDED
     assert list(steps._find_rejected_targets(site, status)) == left_out
-    del target["rejected_by"]
-    target["rejection"] = "node c rejects revision 2: no model"
-    assert list(steps._find_rejected_targets(site, status)) == left_out
 
 
 @pytest.mark.parametrize(("fenced", "count"), [("b", 0), ("c", 1)])
@@ -91,8 +83,6 @@ def test_a_reason_belongs_to_its_component(fenced, count):
     status = read_status(two)
     status["unready"] = dict.fromkeys(status["unready"], REWORDED)
     assert health.list_troubles(status) == [REWORDED] * count
-    del status["unready"]
-    assert len(health.list_troubles(status | {"reasons": [f"{RANK} stopped"]})) == count
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated.messages import read_rejecting_nodes
 from yrnode.config.layout import list_node_groups
 from yrnode.deploy import lease
 from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
@@ -243,7 +242,7 @@ def _find_rejected_targets(hosts: ConnectedHosts, status: StatusJson) -> dict[st
         # A rollout that names its targets would try the failed revision again.
         return {}
     sick = _list_sick_nodes(hosts)
-    return {t["name"]: t["rejection"] for t in targets if sick.intersection(read_rejecting_nodes(t))}
+    return {t["name"]: t["rejection"] for t in targets if sick.intersection(t["rejected_by"])}
 
 
 def restart_daemons(run: DeployRun) -> None:

@@ -24,7 +24,6 @@ from yrnode.deploy.traffic_polling import (
 from yrnode.model.errors import CommandFailed
 from yrnode.model.layout import ROUTER
 from yrnode.model.traffic_check import TrafficCheck
-from yrnode.model.versions import SIXTH_VERSION, is_before
 from yrnode.policy.revisions.traffic_check import WatchedGroup
 
 
@@ -38,9 +37,8 @@ def choose_observer(members: Sequence[DeployedNode]) -> DeployedNode:
 
 
 def _holds_address(node: DeployedNode) -> bool:
-    # An earlier version may not report it.
-    router = node.status.get("routers", {}).get(node.name) if node.status else None
-    return bool(router and router.get("holds_address"))
+    router = node.status["routers"].get(node.name) if node.status else None
+    return bool(router and router["holds_address"])
 
 
 def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[str]) -> None:
@@ -105,7 +103,5 @@ class ContainerTraffic:
             # The loss of another host is not evidence against the new containers.
             return [describe_missing_relay(node.name, str(e), is_transient=True)]
         if relays is None:
-            is_old = node.status is not None and is_before(node.status["version"], SIXTH_VERSION)
-            problem = f"its yrnode is older than {SIXTH_VERSION}" if is_old else "its yrnode does not respond"
-            return [describe_missing_relay(node.name, problem, is_transient=not is_old)]
+            return [describe_missing_relay(node.name, "its yrnode does not respond", is_transient=True)]
         return relays

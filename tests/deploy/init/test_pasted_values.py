@@ -13,7 +13,6 @@ from tests.deploy.init.test_init import HOST
 from tests.support.commands import call_yrnode
 from tests.support.ssh_site import VENV
 from tests.support.waiting import wait_until
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.init.group_sets import form_group_sets
 from yrnode.deploy.init.recommendation import Choices, write_recommendation
 from yrnode.deploy.init.serve_line import read_serve_line
@@ -121,7 +120,6 @@ def test_the_commands_of_a_launcher_and_of_each_rank():
 def test_only_needed_commands_are_written():
     text = write_file("a=$(uname -s)\nexport HCCL_IF_IP=$(hostname -f | rev)\nexport A=$(uname -m) B=$(uname -m)")
     assert [list(entry.values()) for entry in parse_for_host(text).env_from] == [["uname -m"]]
-    assert find_newer_settings(parse_for_host(text), text, "0.5.0", {}) == {"a command in env_from": "0.6.0"}
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated.messages import read_command, read_unready
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 
@@ -15,16 +14,15 @@ if TYPE_CHECKING:
 def list_fenced_nodes(status: StatusJson) -> list[str]:
     """Return the fenced nodes, also those that run again and still wait for their revision or their image."""
     fenced = [name for name, peer in status["peers"].items() if peer["fenced"]]
-    # Only the targets show the fence of the node itself, and only since version 0.4.0.
-    fenced += (node for target in status["config"]["targets"] for node in target.get("fenced_nodes", ()))
+    # Only the targets show the fence of the node itself.
+    fenced += (node for target in status["config"]["targets"] for node in target["fenced_nodes"])
     return list(dict.fromkeys(fenced))
 
 
 def find_dispensable_nodes(status: StatusJson) -> dict[str, str]:
     """Return the nodes without which a deployment can go on, each with the reason."""
     found = {}
-    # A daemon of version 0.1.0 has no spares.
-    if spares := status["config"].get("spares"):
+    if spares := status["config"]["spares"]:
         for name in spares["nodes"]:
             if name in spares["successors"]:
                 found[name] = f"replaced by {spares['successors'][name]}"
@@ -53,7 +51,7 @@ def list_troubles(status: StatusJson | None) -> list[str]:
         return []
     groups = list_fenced_groups(status)
     waiting = groups | {name for name, component in status["components"].items() if component["group"] in groups}
-    return [reason for name, reason in read_unready(status).items() if name not in waiting]
+    return [reason for name, reason in status["unready"].items() if name not in waiting]
 
 
 def is_serving(status: StatusJson) -> bool:
@@ -103,5 +101,8 @@ def is_drained_by_deploy(status: StatusJson) -> bool:
 
 def has_deploy_mark(target: str, status: StatusJson) -> bool:
     """Return whether the operator's request for this target comes from a deployment."""
-    command = read_command(target, status)
+    request = status["operator_requests"].get(target)
+    drain = status["drain"] if target == status["node"] else None
+    source = request or drain
+    command = source["command"] if source else None
     return command is not None and command["note"] == REQUEST_MARK

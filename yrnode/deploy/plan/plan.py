@@ -11,17 +11,15 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_startup_settings
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy
 from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.deploy.plan.replacement_scope import ReplacementScope, plan_replacement
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
-from yrnode.model.versions import FIRST_VERSION, is_before
+from yrnode.model.versions import is_before
 from yrnode.node.operator.apply import reject_fixed_changes
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
-from yrnode.programs.health_checks import list_check_versions
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import ChangeEffectJson
@@ -63,8 +61,6 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
         reversals = _describe_reversal(hosts, replaced, is_unattended=is_unattended)
         running = replaced.parse()
         reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped)
-        if hosts.left_out:
-            _reject_newer_settings(hosts, running, replaced.text)
         has_other_changes |= differ_beyond_deploy(replaced, hosts.text)
     replacement = plan_replacement(hosts, running, has_other_changes=has_other_changes)
     warnings = list(_list_warnings(hosts))
@@ -136,20 +132,7 @@ def _predict_restart_keys(hosts: ObservedHosts, node: ObservedNode, running: Clu
 def list_pending_targets(status: StatusJson | None) -> list[str]:
     """Return the targets that a rollout would change now. It leaves out those that need a fenced node."""
     targets = status["config"]["targets"] if status else ()
-    return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t.get("fenced_nodes")))
-
-
-def _reject_newer_settings(hosts: ObservedHosts, running: Cluster, running_text: str) -> None:
-    """Raise CommandFailed if `apply` would wait for the upgrade of a node that is left out."""
-    status = hosts.status
-    reached = status["versions"]["reached"] if status and "versions" in status else FIRST_VERSION
-    checks = list_check_versions()
-    applied = find_newer_settings(running, running_text, reached, checks)
-    for setting, version in find_newer_settings(hosts.cluster, hosts.text, reached, checks).items():
-        if setting not in applied:
-            problem = f"{setting} needs yrnode {version} on all nodes, also on {shorten_names(list(hosts.left_out))}"
-            flags = ", and pass flags such as --image" if setting.startswith("deploy") else ""
-            raise CommandFailed(f"{hosts.path}: {problem}; until then, remove it from the file{flags}")
+    return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t["fenced_nodes"]))
 
 
 def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:

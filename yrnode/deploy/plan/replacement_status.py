@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated.messages import read_component_faults
 from yrnode.deploy.hosts.health import has_deploy_mark, list_fenced_nodes
 from yrnode.deploy.plan.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
@@ -75,8 +74,7 @@ def _is_seen_serving(node: str, observers: Iterable[StatusJson]) -> bool:
     A stopping router waits for a failover only if its own node knows of another one that serves.
     That is some time after the other one is ready, which first has to pass its test.
     """
-    # A daemon of version 0.1.0 does not list the routers.
-    views = (status.get("routers", {}).get(node) for status in observers if status["etcd"]["available"])
+    views = (status["routers"].get(node) for status in observers if status["etcd"]["available"])
     return all(view["state"] == "ready" for view in views if view)
 
 
@@ -107,11 +105,8 @@ def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collectio
 
 
 def _is_awaited(check: CheckJson) -> bool:
-    """Return whether a rolling update still waits for this check to pass.
-
-    It does not wait for one that is off or impossible. A daemon before 0.4.0 reports only the status.
-    """
-    return check["status"] == "fail" or check.get("is_awaited", check["status"] != "ok")
+    """Return whether a rolling update still waits for this check to pass. It skips one that is off or impossible."""
+    return check["status"] == "fail" or check["is_awaited"]
 
 
 def list_failures(status: StatusJson, groups: Collection[str], ignored: Collection[str]) -> Iterator[str]:
@@ -124,7 +119,7 @@ def list_failures(status: StatusJson, groups: Collection[str], ignored: Collecti
         is_final = unit["state"] == "failed" or unit["failures"] >= (1 if group else MAX_FAILURES)
         if failure and failure["reason"] in _COUNTED and is_final and component["state"] != "ready":
             yield "; ".join(filter(None, (f"{name}: {failure['message']}", failure["detail"])))
-        for fault in read_component_faults(name, status):
+        if fault := component["fault"]:
             has_lasted = _parse_time(status["at"]) - _parse_time(fault["since"]) >= BLOCKED_AFTER_S
             if fault["kind"] in _WRONG_ANSWERS or (fault["kind"] in _BLOCKING and has_lasted):
                 yield fault["text"]
