@@ -43,7 +43,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo demo-model lint docs manual surface examples packages lock clean
+.PHONY: demo demo-model lint docs manual examples packages lock clean
 .PHONY: test quick-suite test-acceptance test-all test-release
 .PHONY: etcd parts systemd-python chromium podman docker qemu
 .PHONY: vllm-lab chat-model arm-package other-versions coding-agents mooncake
@@ -120,10 +120,6 @@ docs: $(VENV)/.dev
 # The manual as a site, in build/manual.
 manual: $(VENV)/.dev
 	$(PY) -m mkdocs build
-
-# Adds the commands, routes, JSON keys and metrics of this checkout to those that tests/interface guards.
-surface: $(VENV)/.dev
-	$(PY) -m tests.interface.record_surface $(ARGS)
 
 # The manual's outputs of real stacks during six faults and a rollout, and its picture of the web page. Takes six minutes.
 examples: $(VENV)/.dev etcd chromium

@@ -73,7 +73,6 @@ nav:
       - reference/failures.md
       - reference/routers.md
       - reference/glossary.md
-      - reference/deprecated.md
       - not-verified.md
   - Explanation:
       - explanation/restarts.md

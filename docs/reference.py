@@ -20,7 +20,6 @@ from docs import api_reference
 from docs.markdown_table import format_table
 from yrnode.cli.help import EXAMPLES
 from yrnode.cli.main import COMMANDS, create_parser
-from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.tested_combinations import TABLE
 from yrnode.explain.incidents.advice import ADVICE
@@ -334,62 +333,6 @@ def format_errors(language: int) -> str:
     return format_table(columns, rows)
 
 
-def format_deprecated_commands() -> str:
-    rows = [(old, new, "command") for old, new in deprecated.COMMANDS.items()]
-    rows += [(old, new, f"option of {', '.join(names)}") for old, (new, names) in deprecated.OPTIONS.items()]
-    rows += [(old, new, "drill") for old, new in deprecated.DRILLS.items()]
-    rows += [(old, new, "fake vLLM") for old, new in deprecated.FAKE_VLLM.items()]
-    rows.append(("yrnode[import]", "yrnode", "extra for pip; it installs nothing"))
-    return _format_replacements(rows)
-
-
-def format_deprecated_settings() -> str:
-    rows = [(".".join(old), f"{old[0]}.{new}", "cluster file") for old, new in deprecated.FILE_KEYS.items()]
-    rows += [(".".join(old), new, "cluster file; ignored") for old, new in deprecated.IGNORED_FILE_KEYS.items()]
-    rows += [(f"/control/drill-{old}", f"/control/drill-{new}", "route") for old, new in deprecated.DRILLS.items()]
-    places = {
-        "body of a request": deprecated.REQUEST_KEYS,
-        "variable of every component": deprecated.COMPONENT_VARIABLES,
-        "variable that `run --init` gives to the daemon": deprecated.DAEMON_VARIABLES,
-        "field in systemd's journal": deprecated.JOURNAL_FIELDS,
-    }
-    rows += [(old, new, place) for place, names in places.items() for old, new in names.items()]
-    return _format_replacements(rows)
-
-
-def format_deprecated_keys() -> str:
-    rows = (
-        (f"`{document}`", f"`{path}`" if path else "", _format_pairs(keys.items()))
-        for document, objects in deprecated.JSON_KEYS.items()
-        for path, keys in objects.items()
-    )
-    return format_table(("document", "parent key", "old key → today's"), rows)
-
-
-def format_deprecated_metrics() -> str:
-    rows = [(old, new, "metric") for old, new in deprecated.METRICS.items()]
-    for metric, labels in deprecated.LABELS.items():
-        place = f"label of `{metric}`" if metric else "label of every metric with today's label"
-        rows += [(old, new, place) for old, new in labels.items() if old != new]
-    return _format_replacements(rows)
-
-
-def format_deprecated_values() -> str:
-    rows = (
-        (f"`{key}`", _format_pairs((old, new) for new, old in values.items()))
-        for (key, _), values in deprecated.VALUES.items()
-    )
-    return format_table(("old key or label", "old value → today's"), rows)
-
-
-def _format_replacements(rows: Iterable[tuple[str, str, str]]) -> str:
-    return format_table(("old", "today", "what it is"), ((f"`{old}`", f"`{new}`", kind) for old, new, kind in rows))
-
-
-def _format_pairs(pairs: Iterable[tuple[str, str]]) -> str:
-    return ", ".join(f"`{old}` → `{new}`" for old, new in pairs)
-
-
 PARTS: dict[str, Callable[[], str]] = {
     "commands": format_commands,
     "exit-codes": lambda: format_texts("code", manual.EXIT_CODES),
@@ -413,11 +356,6 @@ PARTS: dict[str, Callable[[], str]] = {
     "errors": lambda: format_errors(0),
     "errors-zh": lambda: format_errors(1),
     **api_reference.PARTS,
-    "deprecated-commands": format_deprecated_commands,
-    "deprecated-settings": format_deprecated_settings,
-    "deprecated-keys": format_deprecated_keys,
-    "deprecated-metrics": format_deprecated_metrics,
-    "deprecated-values": format_deprecated_values,
 }
 
 

@@ -28,7 +28,7 @@ EXIT_CODES = {
 SIGNALS = {
     "SIGTERM, SIGINT": "stop all components in order, then exit. During a restart by systemd, only yrnode exits",
     "SIGUSR1": "only yrnode exits. Its components keep running, and the next yrnode adopts them",
-    "SIGHUP": "only logs how the cluster file differs. To change the configuration, run yrnode apply",
+    "SIGHUP": "is ignored, with one line in the log. To change the configuration, run yrnode apply",
 }
 VARIABLES = {
     "YRNODE_CONFIG": "the cluster file, if --config is not given",

@@ -49,11 +49,7 @@ def test_this_machine_can_run_the_fake_vllm(node: RunningNode) -> None:
     # The etcd of the wheel has an old version.
     assert checks["etcd version"]["severity"] == "warning"
     assert checks["other nodes"]["severity"] == "not here"
-    deprecated = {"verdict": "severity", "found": "message", "cure": "advice"}
-    assert {frozenset(c) for c in found["checks"]} == {
-        frozenset({"name", "needed", *deprecated, *deprecated.values()})
-    }
-    assert all(c[old] == c[new] for c in found["checks"] for old, new in deprecated.items())
+    assert {frozenset(c) for c in found["checks"]} == {frozenset({"name", "needed", "severity", "message", "advice"})}
     assert all(c["advice"] for c in found["checks"] if c["severity"] in ("warning", "blocker"))
     done = node.cli("check", timeout=90)
     assert (done.returncode, done.stderr) == (0, "")

@@ -14,7 +14,7 @@ from yrnode.cli.status import format_text
 from yrnode.cli.status_details import find_details
 from yrnode.cli.status_summary import format_summary
 from yrnode.cli.status_watch import list_states
-from yrnode.model.cluster import OperatorRequest
+from yrnode.model.cluster import NodeRegistration, OperatorRequest
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot, StartTimes
@@ -114,3 +114,23 @@ def test_an_old_failure_is_shown_only_in_the_details() -> None:
     details = find_details(R0, status)
     assert details is not None
     assert "  last failure: at 2001-09-08 20:00:00: hung" in details.lines
+
+
+def get_status_with_versions(versions: dict[str, str]) -> dict[str, Any]:
+    state = snapshot()
+    nodes = {name: NodeRegistration(name, version=version) for name, version in versions.items()}
+    return get_status(state, cluster=replace(state.cluster, nodes=nodes))
+
+
+def test_an_upgrade_shows_its_remaining_nodes() -> None:
+    status = get_status_with_versions({"n0": "0.10.0", "n2": "0.9.0", "n1": "0.9.0"})
+    assert [" ".join(line.split()) for line in format_summary(status)[-2:]] == [
+        "version yrnode 0.9.0 on n1, n2; yrnode 0.10.0 on n0",
+        "the upgrade waits for n1, n2; until then, yrnode apply refuses changed files",
+    ]
+
+
+def test_nodes_of_one_version_need_no_line() -> None:
+    status = get_status_with_versions({"n0": "0.9.0", "n1": "0.9.0"})
+    assert status["versions"]["nodes"] == {"0.9.0": ["n0", "n1"]}
+    assert [line for line in format_summary(status) if "0.9.0" in line] == []

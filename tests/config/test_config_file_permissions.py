@@ -18,7 +18,6 @@ from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.cleanup import orphans
-from yrnode.process.launch import InstanceOwner
 from yrnode.programs import secret_files
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acts as root and as another user")
@@ -60,8 +59,7 @@ def evaluate_start(directory: Path) -> tuple[list[str], list[str]]:
     """Return the reasons why `yrnode run` does not start, and its warnings."""
     file = str(directory / "cluster.yaml")
     try:
-        owner = InstanceOwner("c/n0", directory / "state", directory / "run")
-        return [], daemon._check_start(find_local_config(file, None), owner)[1]
+        return [], daemon._check_start(find_local_config(file, None))[1]
     except UsageError as e:
         return list(e.lines), []
 

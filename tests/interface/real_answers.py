@@ -1,6 +1,6 @@
 """Take two real nodes through a start, an incident, operator requests and a rollout, and keep all their JSON.
 
-It works with every release. A subject is a route, such as `GET /status`, or a command, such as `cache --all`.
+A subject is a route, such as `GET /status`, or a command, such as `cache --all`.
 """
 
 import contextlib
@@ -27,11 +27,12 @@ from tests.support.node import RunningNode
 from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import scale
+from yrnode.api.request_types import DRILLS
 
 SCRIPTS = Path(__file__).parents[1] / "importer/scripts/a3"
 TIMEOUT_S = 300
 RANK = "rank/p/0"
-POLLED = ("/status", "/readyz", "/incidents", "/starts", "/metrics")
+POLLED = ("/status", "/readyz", "/incidents", "/starts")
 
 
 class SocketConnection(http.client.HTTPConnection):
@@ -58,42 +59,31 @@ def fetch_document(connection):
 
 
 class Scenario:
-    """`answers`: by subject, pairs of the HTTP status or exit code and the JSON. `used`: parameters that worked."""
+    """`answers`: the JSON values, by subject."""
 
-    def __init__(self, bin_dir, lines, fake_vllm="yrnode.fake_vllm"):
-        """`lines`: the commands, flags and choices of that release."""
-        has_spare = "command replace" in lines
+    def __init__(self):
         first = free_everywhere(3, 8)
         groups = {
             "p": fake_group({"n0": 1, "n1": 1}, first + 4, cache=True, args={"seed": 1}),
             "d": fake_group({"n0": 1}, first + 6, cache=True, args={"seed": 1}, devices={"n0": [1]}),
         }
         router = {"node": "n0", "script": FAKE_PROXY, "port": first + 7, "prefill": "p", "decode": "d"}
-        programs = {"python": "python", "vllm": ["python", "-m", fake_vllm]}
-        file = cluster_file(2 + has_spare, cache=True, first=first, groups=groups, router=router, bin=programs)
+        file = cluster_file(3, cache=True, first=first, groups=groups, router=router, spares=["n2"])
         file = file.changed(DEFAULT_WORKER_TIMES)
-        if "command notify" in lines:
-            # The file is missing, so nothing is sent.
-            file["notify"] = {"nodes": ["n0"], "receivers": {"ops": {"kind": "json", "url_file": "./missing"}}}
-        if has_spare:
-            file["spares"] = ["n2"]
-        kind = type("Node", (RunningNode,), {"program": bin_dir / "yrnode"})
-        self.cluster = RunningCluster(file, ("n0", "n1"), kind)
+        # The file is missing, so nothing is sent.
+        file["notify"] = {"nodes": ["n0"], "receivers": {"ops": {"kind": "json", "url_file": "./missing"}}}
+        self.cluster = RunningCluster(file, ("n0", "n1"))
         self.node = self.cluster["n0"]
         # It is never ready, so the waits of the cluster leave it out.
-        self._spare = kind(file, "n2", self.cluster.dir) if has_spare else None
+        self._spare = RunningNode(file, "n2", self.cluster.dir)
         self._rank_port = first + 4
-        self.lines = lines
         self.answers = defaultdict(list)
-        self.metrics = []
-        self.used = set()
 
     def run(self):
         try:
             self._read_files()
             self.cluster.start()
-            if self._spare:
-                self._spare.start()
+            self._spare.start()
             with self._poll():
                 self.cluster.wait_ready(TIMEOUT_S)
                 self._read_state()
@@ -106,7 +96,7 @@ class Scenario:
             self._set_seed(3)
             self._run("apply --local", "apply --local")
         finally:
-            if self._spare and self._spare.process:
+            if self._spare.process:
                 self._spare.kill()
             self.cluster.close()
         self._keep_output("demo --once", self._execute("demo", "--once", "-o", "json"))
@@ -123,22 +113,20 @@ class Scenario:
         change_file(self.node, {"unknown": REMOVED})
 
     def _read_state(self):
-        self._run("check", "check --quick" if "flag check --quick" in self.lines else "check")
+        self._run("check", "check --quick")
         self._run("kv-check", "kv-check --count 2")
         self._run("logs", "logs etcd -n 1")
         self._run("clean", "clean --dry-run")
         self._run("recover-etcd", "recover-etcd --follow n0 --dry-run")
         for command in ("verify", "status", "cache", "cache --all", "probe live", "probe ready"):
             self._run(command)
-        if "choice probe router" in self.lines:
-            self._run("probe router")
+        self._run("probe router")
         for path in ("/livez", "/health", "/routerz", "/cache?window=30", "/logs?name=etcd", "/location"):
             self._request("GET", path)
         for path in ("/traffic", "/npus", "/prometheus/targets"):
             self._request("GET", path)
-        if "command notify" in self.lines:
-            self._run("notify", "notify --test")
-            self._request("POST", "/control/notify", {"test": False})
+        self._run("notify", "notify --test")
+        self._request("POST", "/control/notify", {"test": False})
         self._read_stream()
         self._watch_status()
 
@@ -151,8 +139,7 @@ class Scenario:
         # The incident stays open while the rank's port is in use.
         with self.cluster.wait("a free port", self._take_port, TIMEOUT_S):
             self._run("resume", "resume p")
-            if "command incidents" in self.lines:
-                self.cluster.wait("an obstacle", self._has_obstacle, TIMEOUT_S)
+            self.cluster.wait("an obstacle", self._has_obstacle, TIMEOUT_S)
             self._run("status")
             self._read_incidents()
         self.cluster.wait("the restart", lambda: self.node.pids().get(RANK) not in (pid, None), TIMEOUT_S)
@@ -164,9 +151,8 @@ class Scenario:
         self._run("starts")
         self._run("availability")
         self._request("GET", "/availability?since=1&until=99999999999")
-        if "command incidents" in self.lines:
-            for name in (RANK, "p", "n1"):
-                self._run("status NAME", f"status {name}")
+        for name in (RANK, "p", "n1"):
+            self._run("status NAME", f"status {name}")
 
     def _take_port(self):
         with contextlib.suppress(OSError):
@@ -177,26 +163,21 @@ class Scenario:
         return any(incident["obstacle"] for incident in self.node.status().get("incidents", ()))
 
     def _read_incidents(self):
-        if "command incidents" in self.lines:
-            self._run("incidents")
-            if "parameter GET /incidents cards" in self.lines:
-                self._request("GET", "/incidents?cards=1")
-            for incident in self._request("GET", "/incidents")[:2]:
-                self._request("GET", f"/incidents?name={incident['name']}")
-                self._run("incidents NAME", f"incidents {incident['name']}")
-                self._run("status NAME", f"status {incident['name']}")
+        self._run("incidents")
+        self._request("GET", "/incidents?cards=1")
+        for incident in self._request("GET", "/incidents")[:2]:
+            self._request("GET", f"/incidents?name={incident['name']}")
+            self._run("incidents NAME", f"incidents {incident['name']}")
+            self._run("status NAME", f"status {incident['name']}")
 
     def _send_dry_runs(self):
-        reason = "reason" if "flag stop --reason VALUE" in self.lines else "why"
         targets = {"fence": "n1", "drain": "n0", "drill-daemon-kill": "yrnode", "cleaned": "yrnode"}
-        choices = [line.split() for line in sorted(self.lines) if line.startswith("choice drill ")]
-        drills = [f"drill-{words[2]}" for words in choices if len(words) == 3]
+        drills = [f"drill-{drill}" for drill in DRILLS]
         for name in ("start", "stop", "restart", "pause", "resume", "fence", "drain", "cleaned", *drills):
             target = targets.get(name, "etcd" if name.endswith(("-down", "-empty")) else RANK)
-            self._request("POST", f"/control/{name}", {"target": target, reason: "a test", "dry_run": True})
-        if self._spare:
-            self.cluster.wait("the spare", self._has_available_spare, TIMEOUT_S)
-            self._run("replace", "replace n1 --dry-run")
+            self._request("POST", f"/control/{name}", {"target": target, "reason": "a test", "dry_run": True})
+        self.cluster.wait("the spare", self._has_available_spare, TIMEOUT_S)
+        self._run("replace", "replace n1 --dry-run")
         self._request("POST", "/control/drain", {"target": "n0", "timeout_s": 5, "dry_run": True})
         self._request("POST", "/control/restart", {"target": "p", "timeout_s": 5, "dry_run": True})
 
@@ -205,11 +186,6 @@ class Scenario:
 
     def _change_file(self):
         self._set_seed(2)
-        if "command reload" in self.lines:
-            self._run("reload")
-            self._request("POST", "/control/reload", {})
-        if "command apply" not in self.lines:
-            return
         self._request("POST", "/control/apply", {"text": self.node.config.read_text(), "file": "f", "dry_run": True})
         self._request("POST", "/control/apply", {"number": 1, "compared": None, "dry_run": True})
         self._run("apply", "apply --dry-run")
@@ -256,38 +232,29 @@ class Scenario:
 
     def _run(self, subject, command=None, codes=(0, 1)):
         words = (command or subject).split()
-        if f"command {words[0]}" in self.lines:
-            result = self.node.cli(*words, "--yes", "-o", "json", timeout=TIMEOUT_S)
-            assert result.returncode in codes, f"{words}: {result.stderr}"
-            self._keep_output(subject, result)
+        result = self.node.cli(*words, "--yes", "-o", "json", timeout=TIMEOUT_S)
+        assert result.returncode in codes, f"{words}: {result.stderr}"
+        self._keep_output(subject, result)
 
     def _keep_output(self, subject, result):
         assert result.stdout, f"{subject}: {result.stderr}"
         for value in map(json.loads, result.stdout.splitlines()):
             is_error = isinstance(value, dict) and value.keys() == {"error"}
-            self.answers["error" if is_error else subject].append((result.returncode, value))
+            self.answers["error" if is_error else subject].append(value)
 
     def _connect(self):
         return contextlib.closing(SocketConnection(self.cluster.dir / "n0/run/yrnode.sock"))
 
     def _request(self, method, url, body=None):
-        path, _, query = url.partition("?")
-        subject = f"{method} {path}"
+        subject = f"{method} {url.partition('?')[0]}"
         with self._connect() as connection:
             connection.request(method, url, None if body is None else json.dumps(body))
             response = connection.getresponse()
             text = response.read().decode()
-        if response.status == 404:
-            return None
-        self.used.add(f"route {subject}")
-        if response.status == 200:
-            names = [*(body or ()), *(pair.partition("=")[0] for pair in query.split("&") if pair)]
-            self.used.update(f"parameter {subject} {name}" for name in names)
-        if path == "/metrics":
-            self.metrics.append(text)
-        elif response.headers.get_content_type() == "application/json":
+        assert response.status != 404, subject
+        if response.headers.get_content_type() == "application/json":
             is_error = json.loads(text).keys() == {"error"} if response.status != 200 else False
-            self.answers["error" if is_error else subject].append((response.status, json.loads(text)))
+            self.answers["error" if is_error else subject].append(json.loads(text))
             return json.loads(text)
         return None
 
@@ -303,19 +270,18 @@ class Scenario:
                 if field == "event":
                     name = value
                 elif field == "data":
-                    self.answers[f"GET /stream {name}"].append((response.status, json.loads(value)))
+                    self.answers[f"GET /stream {name}"].append(json.loads(value))
                     missing.discard(name)
                     name = "message"
                 if not missing:
                     break
         assert not missing
-        self.used |= {"route GET /stream", "parameter GET /stream since"}
 
     def _watch_status(self):
         argv = [self.node.program, "status", "--watch", "-o", "json", "--config", self.node.config, "--node", "n0"]
         with subprocess.Popen(argv, stdout=subprocess.PIPE) as process:
             try:
-                self.answers["status --watch"].append((0, json.loads(process.stdout.readline())))
+                self.answers["status --watch"].append(json.loads(process.stdout.readline()))
             finally:
                 process.kill()
 

@@ -10,17 +10,23 @@ import pytest
 import schemathesis
 
 from tests.api.api_thread import served
+from tests.api.fake_node_handle import FakeNodeHandle
 from tests.api.incident_states import emit_incident
 from tests.interface.described_json import ROUTES, build_all_schemas, list_violations
 from tests.interface.full_scrape import list_snapshots
-from tests.interface.present_surface import list_served_routes
 from tests.interface.real_answers import SocketConnection, fetch_document
+from yrnode.api.control import REQUESTS, create_control_app
 from yrnode.api.routes import READ_ROUTES
 from yrnode.cli.main import COMMANDS
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 from yrnode.model.event import EventType
 
-DEPRECATED = ("Reload", "Manager", "ChangedKey")
+
+def list_served_routes(directory):
+    app = create_control_app(FakeNodeHandle(directory))
+    routes = {f"{route.method} {route.resource.canonical}" for route in app.router.routes() if route.method != "HEAD"}
+    routes.remove("POST /control/{request}")
+    return routes | {f"POST /control/{name}" for name in REQUESTS}
 
 
 @pytest.mark.parametrize("is_socket", [False, True])
@@ -30,7 +36,7 @@ def test_each_listener_serves_a_valid_document_of_its_routes(tmp_path, is_socket
         document = fetch_document(connection)
     schemathesis.openapi.from_dict(document).validate()
     described = {f"{method.upper()} {path}" for path, methods in document["paths"].items() for method in methods}
-    assert described == (list_served_routes() if is_socket else READ_ROUTES.keys())
+    assert described == (list_served_routes(tmp_path) if is_socket else READ_ROUTES.keys())
 
 
 def test_the_answers_of_a_node_with_a_start_an_incident_and_a_pending_rollout_match(tmp_path):
@@ -52,9 +58,7 @@ def test_every_command_has_a_described_output():
 def test_every_key_has_a_meaning():
     named = build_all_schemas()[1]
     keys = [(name, *item) for name, schema in named.items() for item in schema.get("properties", {}).items()]
-    assert [
-        f"{name}.{key}" for name, key, value in keys if "description" not in value and name not in DEPRECATED
-    ] == []
+    assert [f"{name}.{key}" for name, key, value in keys if "description" not in value] == []
 
 
 def test_answers_may_get_further_keys_and_values():

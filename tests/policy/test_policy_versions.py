@@ -5,8 +5,6 @@ from dataclasses import replace
 import pytest
 
 from tests.policy.snapshots import ME, record, serve, snapshot
-from yrnode.api.status import build_versions
-from yrnode.cli.status_summary import describe_versions
 from yrnode.model.cluster import ClusterOperation, NodeRegistration
 from yrnode.model.layout import GroupLayout
 from yrnode.model.rendered import RevisionView
@@ -54,45 +52,3 @@ def test_decision(s, expected):
 def test_versions_are_compared_by_their_numbers(earlier, later):
     assert is_before(earlier, later)
     assert not is_before(later, earlier)
-
-
-def test_the_status_shows_mixed_versions_and_what_waits():
-    assert list(describe_versions(build_versions(create(NEW, OLD, NEW)))) == [
-        f"yrnode 0.1.0 on n8; yrnode 0.2.0 on {ME}, n9",
-        "the upgrade waits for n8; when no node runs 0.1.0 any more, a downgrade to it is no longer possible",
-        "postponed: settings of the cluster file that are newer than 0.1.0",
-        "postponed: the commands of 0.2.0 for the ranks of serve",
-    ]
-
-
-def test_an_upgrade_that_changes_no_command_postpones_only_settings():
-    s = create(NEW, NEW, "0.2.1", own=NEW, started_as=NEW)
-    assert list(describe_versions(build_versions(s)))[1:] == [
-        f"the upgrade waits for {ME}, n8; when no node runs 0.2.0 any more, a downgrade to it is no longer possible",
-        "postponed: settings of the cluster file that are newer than 0.2.0",
-    ]
-
-
-def test_with_three_versions_the_way_back_ends_with_the_last_node_of_the_lowest():
-    assert list(describe_versions(build_versions(create(NEXT, OLD, NEW))))[:3] == [
-        f"yrnode 0.1.0 on n8; yrnode 0.2.0 on n9; yrnode 0.10.0 on {ME}",
-        "the upgrade waits for n8, n9; when no node runs 0.1.0 any more, a downgrade to it is no longer possible",
-        "postponed: settings of the cluster file that are newer than 0.1.0",
-    ]
-
-
-def test_an_absent_node_is_awaited_in_an_upgrade_but_not_in_a_new_cluster():
-    assert build_versions(create(NEW, None, NEW))["waits_for"] == ["n8"]
-    assert list(describe_versions(build_versions(create(NEW, None, NEW, started_as=NEW)))) == []
-
-
-def test_a_node_that_has_gone_back_too_late_is_named():
-    assert list(describe_versions(build_versions(create(NEW, NEW, NEW, own=NEW, started_as=NEW)))) == []
-    lines = list(describe_versions(build_versions(create(NEW, OLD, NEW, own=NEW))))
-    assert lines[-1:] == ["the cluster has reached 0.2.0, and n8 may misread its data; upgrade there"]
-
-
-def test_a_group_keeps_its_commands_until_its_next_start():
-    assert list(describe_versions(build_versions(create(NEW, NEW, NEW, own=NEW)))) == [
-        "postponed: the commands of 0.2.0 for the ranks of serve, until its next start"
-    ]

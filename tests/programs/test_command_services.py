@@ -28,7 +28,6 @@ from yrnode.node.revisions.files import SavedRevisions
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.node.revisions.validation import list_proven_services
-from yrnode.process.launch import InstanceOwner
 from yrnode.programs import host_checks
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.preflight.accounts import get_user_key, list_required_paths
@@ -169,10 +168,9 @@ def test_secrets_are_redacted_but_not_the_name_of_a_service(create_host):
 def test_a_service_that_cannot_start_keeps_only_a_new_node_down(keys):
     with yrnode(node_file(services={"kv": keys}), start=False) as node:
         first = find_local_config(str(node.config), None)
-        owner = InstanceOwner("c/n0", first.renderer.state_dir, first.renderer.state_dir)
         with pytest.raises(UsageError, match=r"services\.kv"):
-            daemon._check_start(first, owner)
-        _, warnings = daemon._check_start(replace(first, saved=SavedRevisions(first.current.id)), owner)
+            daemon._check_start(first)
+        _, warnings = daemon._check_start(replace(first, saved=SavedRevisions(first.current.id)))
     assert any("services.kv" in line for line in warnings)
 
 

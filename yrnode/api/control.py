@@ -26,8 +26,6 @@ from yrnode.api.request_types import (
 )
 from yrnode.api.routes import NODE, READ_METHODS, READ_ROUTES, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
-from yrnode.compat.deprecated import reload
-from yrnode.compat.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
 from yrnode.config.limits import MAX_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -85,12 +83,10 @@ async def _require_owner(request: web.Request, handler: Handler) -> web.StreamRe
 
 async def _handle_control(request: web.Request) -> web.Response:
     node = request.app[NODE]
-    name = translate_request(request.match_info["request"])
+    name = request.match_info["request"]
     if request.headers.get("Yrnode-Node", get_full_name(node)) != get_full_name(node):
         # Two nodes of one host may use the same run_dir by mistake.
         return create_error_response(f"this is {get_full_name(node)}; check --config and --node", 409)
-    if name == reload.REQUEST:
-        return web.json_response(await reload.compare_file(node.supervisor.revisions.library))
     if name not in REQUESTS:
         raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(REQUESTS)}')
     route = REQUESTS[name]
@@ -103,7 +99,7 @@ def _parse_body(route: Route, body: dict[str, Any]) -> Any:
     if kind == _ANY_BODY:
         return body
     if issubclass(kind, ControlRequest):
-        return _parse_control_request(kind, translate_body(body))
+        return _parse_control_request(kind, body)
     # A misspelled `dry_run` must not be ignored.
     if unknown := body.keys() - kind.__annotations__.keys():
         raise web.HTTPBadRequest(text=f"unknown field {ascii(min(unknown))[:40]}")
@@ -167,18 +163,15 @@ async def _get_location(request: web.Request) -> web.Response:
 
 async def _request_verb(verb: str, node: NodeHandle, body: ControlRequest, requester: Requester) -> object:
     drain_s = getattr(body, "timeout_s", 0.0)
-    impact = await node.request_control(verb, body.target, requester, body.reason, body.dry_run, drain_s)
-    return add_deprecated_keys("control", impact)
+    return await node.request_control(verb, body.target, requester, body.reason, body.dry_run, drain_s)
 
 
 async def _request_drain(node: NodeHandle, body: DrainRequest, requester: Requester) -> object:
-    impact = await node.request_drain(body.target, requester, body.reason, body.timeout_s, body.dry_run)
-    return add_deprecated_keys("control", impact)
+    return await node.request_drain(body.target, requester, body.reason, body.timeout_s, body.dry_run)
 
 
 async def _request_drill(drill: str, node: NodeHandle, body: ControlRequest, requester: Requester) -> object:
-    impact = await node.request_drill(drill, body.target, requester, body.reason, body.dry_run)
-    return add_deprecated_keys("control", impact)
+    return await node.request_drill(drill, body.target, requester, body.reason, body.dry_run)
 
 
 async def _record_clean(node: NodeHandle, body: ControlRequest, requester: Requester) -> RecordedJson:

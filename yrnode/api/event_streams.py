@@ -17,7 +17,6 @@ from typing import Any
 
 from aiohttp import web
 
-from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.event import Event
 from yrnode.telemetry.events import EventLog
 
@@ -64,8 +63,7 @@ class SharedMessage:
                 self._content = content
                 self._changed_at = now
                 self._number += 1
-                data = json.dumps(add_deprecated_keys(self._name, message))
-                self._data = f"event: {self._name}\ndata: {data}\n\n".encode()
+                self._data = f"event: {self._name}\ndata: {json.dumps(message)}\n\n".encode()
         return self._number, self._data
 
 
@@ -153,7 +151,7 @@ def _get_client(request: web.Request) -> str:
 @lru_cache(maxsize=64)
 def _encode_event(event: Event) -> bytes:
     """Encode an event for a stream. The result is cached, because all streams send the same events."""
-    return f"id: {event.seq}\ndata: {json.dumps(add_deprecated_keys('events', event.to_dict()))}\n\n".encode()
+    return f"id: {event.seq}\ndata: {json.dumps(event.to_dict())}\n\n".encode()
 
 
 def _is_disconnected(request: web.Request) -> bool:

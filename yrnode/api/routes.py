@@ -24,7 +24,6 @@ from yrnode.api.socket_peer import is_control_socket
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
-from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.config.layout import is_loopback
 from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
@@ -225,7 +224,7 @@ async def _get_status(request: web.Request) -> web.Response:
             # Like the logs, the addresses of clients are only for root and the daemon's user.
             if is_control_socket(request) and (busiest := traffic.find_busiest_client(reports)):
                 status["traffic"]["busiest_client"] = busiest
-        return web.json_response(add_deprecated_keys("status", status))
+        return web.json_response(status)
 
     return await request.app[LIMITS].run_in_turn(build_response)
 
@@ -301,7 +300,7 @@ def _get_cache(request: web.Request) -> web.Response:
     window_s = parse_number(request, "window", int(DEFAULT_WINDOW_S))
     if not MIN_WINDOW_S <= window_s <= MAX_WINDOW_S:
         raise web.HTTPBadRequest(text=f"window must be from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} seconds")
-    return web.json_response(add_deprecated_keys("cache", _get_cache_stats(request.app[NODE], float(window_s))))
+    return web.json_response(_get_cache_stats(request.app[NODE], float(window_s)))
 
 
 def _get_metrics(request: web.Request) -> web.Response:
@@ -382,8 +381,7 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
         await event_streams.wait_for_event(request, events, since, min(wait_s, MAX_EVENT_WAIT_S))
 
     def build_response() -> web.Response:
-        found = [event.to_dict() for event in events.list_events_after(since)]
-        return web.json_response(add_deprecated_keys("events", found))
+        return web.json_response([event.to_dict() for event in events.list_events_after(since)])
 
     return await request.app[LIMITS].run_in_turn(build_response)
 

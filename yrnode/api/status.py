@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, cast
 
@@ -18,16 +17,14 @@ from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.feature import FeatureEvidence
-from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import Problem
-from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
-from yrnode.model.versions import COMMAND_CHANGES, is_before, parse_version
-from yrnode.policy.cluster import versions
+from yrnode.model.versions import parse_version
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy
 from yrnode.policy.group import prerequisites
@@ -73,7 +70,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "unready": reasons,
         **build_cluster_status(overview, snapshot, clock),  # type: ignore[typeddict-item]  # it has no `traffic`
         "config": build_config_status(snapshot),
-        "versions": build_versions(snapshot),
+        "versions": _build_versions(snapshot, identity.version),
         "shutting_down": snapshot.shutting_down,
         "etcd": _build_etcd(snapshot, clock),
         "components": _build_components(snapshot, clock),
@@ -339,44 +336,8 @@ def _build_drain(drain: DrainStatus, snapshot: Snapshot, clock: WallClock) -> Dr
     }
 
 
-def build_versions(snapshot: Snapshot) -> VersionsJson:
-    reached = snapshot.cluster_version
+def _build_versions(snapshot: Snapshot, own_version: str) -> VersionsJson:
     ordered = sorted(snapshot.cluster.nodes.items(), key=lambda n: (parse_version(n[1].version), n[0]))
     nodes = group_pairs((node.version, name) for name, node in ordered)
-    highest = max(nodes, key=parse_version, default=reached.version)
-    is_upgrade = len(nodes) > 1 or _has_earlier_start(highest, snapshot)
-    awaited = versions.list_awaited_nodes(highest, snapshot) if is_upgrade and snapshot.cluster_synced else []
-    settings = [f"settings of the cluster file that are newer than {reached.version}"] if awaited else []
-    return {
-        "reached": reached.version,
-        "reached_at": format_timestamp(reached.reached_at) if reached.reached_at else None,
-        "nodes": nodes,
-        "waits_for": awaited,
-        "postponed": [*settings, *_list_postponed_commands(highest, snapshot)],
-    }
-
-
-def _has_earlier_start(version: str, snapshot: Snapshot) -> bool:
-    """Whether a group was started by an earlier version.
-
-    A new cluster whose nodes have not all arrived yet is not being upgraded.
-    """
-    return any(_was_started_before(stored.record, version) for stored in snapshot.cluster.records.values())
-
-
-def _list_postponed_commands(highest: str, snapshot: Snapshot) -> Iterator[str]:
-    changes = [change for change in COMMAND_CHANGES if not is_before(highest, change)]
-    for name, layout in snapshot.group_layouts.items():
-        if name == CACHE_GROUP or not changes:
-            continue
-        work = f"the commands of {highest} for the ranks of {name}"
-        stored = snapshot.cluster.records.get(name)
-        present = [node for node in layout.nodes if node in snapshot.cluster.nodes]
-        if present and is_before(versions.find_lowest_version(present, snapshot), changes[-1]):
-            yield work
-        elif stored is not None and _was_started_before(stored.record, changes[-1]):
-            yield f"{work}, until its next start"
-
-
-def _was_started_before(record: GroupRecord, version: str) -> bool:
-    return record.state is GroupState.RUNNING and is_before(record.started_as, version)
+    # Delete in 0.8.0, except `nodes`: the commands `status` and `deploy` of 0.6.0 fail without the other keys.
+    return {"nodes": nodes, "reached": next(iter(nodes), own_version), "waits_for": [], "postponed": []}

@@ -15,7 +15,6 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_bytes, format_table, print_result
-from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.compat.migration.state_dir import needs_migration
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import CommandFailed, UsageError
@@ -55,8 +54,6 @@ def run(args: argparse.Namespace) -> int:
     location = running.location
     state_dir = location.state_dir
     owner = InstanceOwner(location.name, state_dir, location.run_dir)
-    if not args.dry_run and (problem := describe_old_processes(owner)):
-        raise UsageError(f"clean: {problem}")
     scope = InventoryScope(owner, tuple(running.build_specs()), is_node_locked(state_dir), running.is_complete)
     with contextlib.ExitStack() as stack:
         if not scope.daemon_running and not args.dry_run and state_dir.exists():

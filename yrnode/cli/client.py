@@ -35,10 +35,6 @@ STREAM_TIMEOUT_S = 45.0
 _SEARCH_TIMEOUT_S = 2.0
 
 
-class UnknownRequest(CommandFailed):
-    """The daemon has no such route, as one of an earlier version may not."""
-
-
 class DaemonUnreachable(CommandFailed):
     """The daemon does not respond."""
 
@@ -386,6 +382,4 @@ def _check_status(status: int, data: Any) -> Any:
     error = str(data.get("error", data) if isinstance(data, dict) else data)
     if status == 400:
         raise UsageError(error)
-    if status == 404:
-        raise UnknownRequest(f"rejected by yrnode: {error}")
     raise CommandFailed(error if status == 409 else f"rejected by yrnode: {error}")

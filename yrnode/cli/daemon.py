@@ -23,8 +23,6 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
-from yrnode.compat.deprecated.reload import handle_sighup
-from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
@@ -71,6 +69,7 @@ MOUNT_REPORT_PERIOD_S = 5.0
 MIN_NOTIFY_PERIOD_S = 0.02
 MAX_NOTIFY_PERIOD_S = 1.0
 NOTIFICATIONS_PER_WATCHDOG = 4
+_SIGHUP_NOTICE = "SIGHUP changes nothing; to use an edited cluster file, run: yrnode apply"
 
 
 def run_daemon(
@@ -86,7 +85,7 @@ def run_daemon(
     secrets = KnownSecrets()
     own = get_node_directories(local.cluster, local.renderer.node)
     owner = InstanceOwner(f"{local.cluster.cluster}/{local.renderer.node}", own.state_dir, own.run_dir)
-    loaded, warnings = _check_start(local, owner)
+    loaded, warnings = _check_start(local)
     with lock_node(local.renderer.state_dir):
         library = create_library(local, loaded, secrets)
         configure_logging(redact=secrets)
@@ -119,7 +118,7 @@ def _wait_for_mount(key: str, path: Path) -> None:
         log.warning("%s", reason)
 
 
-def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, LoadedRevision], list[str]]:
+def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[str]]:
     """Return the loaded revisions and the warnings. UsageError if the node cannot start.
 
     Running components need a daemon in any case, and so does the correction of a revision that is not in use.
@@ -133,8 +132,6 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
     is_running = partial(is_node_running, components.create_host(cluster, renderer.node, os.environ, scripts=()))
     if (writable := find_world_writable_files(Path(renderer.file))) and not is_running():
         raise UsageError(*writable)
-    if (old_processes := describe_old_processes(owner)) and not is_running():
-        raise UsageError(old_processes)
     loaded = load_revisions(local)
     current = loaded[local.current.id]
     errors = list[str]()
@@ -153,7 +150,6 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])
     warnings += (finding.line for finding in secret_files.check_secret_files(renderer.file, cluster))
     warnings += (f"{line}; yrnode will refuse to start when none of its components run" for line in writable)
-    warnings += [old_processes] if old_processes else []
     return loaded, errors + warnings
 
 
@@ -181,7 +177,8 @@ class _Daemon:
         # The handlers run only after the node is complete, since building it does not yield to the event loop.
         loop.add_signal_handler(signal.SIGTERM, self._handle_sigterm)
         loop.add_signal_handler(signal.SIGINT, lambda: self.supervisor.shut_down())  # noqa: PLW0108  not created yet
-        loop.add_signal_handler(signal.SIGHUP, handle_sighup, self.library)
+        # Without a handler, this signal would end the daemon.
+        loop.add_signal_handler(signal.SIGHUP, log.info, _SIGHUP_NOTICE)
         loop.add_signal_handler(signal.SIGUSR1, lambda: self.supervisor.detach())  # noqa: PLW0108
         async with AsyncExitStack() as stack:
             node = build_node(

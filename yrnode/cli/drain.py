@@ -11,7 +11,6 @@ from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import add_request_options, confirm_request, format_extent, report_saved
 from yrnode.cli.table import print_result
-from yrnode.compat.deprecated.messages import read_command
 from yrnode.model.errors import CommandFailed
 from yrnode.model.event import EventType
 from yrnode.model.layout import CACHE_GROUP, RELAY, ROUTER
@@ -63,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
 def _format_impact(impact: dict[str, Any], timeout_s: float, own: str) -> list[str]:
     node = impact["target"]
     names = impact["components"] if node == own else [f"the ranks of {node}"]
-    risks = [f"  {risk}" for risk in impact.get("risks", ())]
+    risks = [f"  {risk}" for risk in impact["risks"]]
     if not names:
         return [f"drain {node}: nothing to do", *risks]
     limit = format_time_span(timeout_s)
@@ -93,7 +92,7 @@ def _wait_until_stopped(
         events = client.get_json(f"/events?since={last_seq}")
         results = (e for e in reversed(events) if e["type"] in _RESULTS and e["target"] == status["node"])
         event: dict[str, Any] | None = next(results, None)
-        drain = status.get("drain")
+        drain = status["drain"]
         components = status["components"]
         if drain and (progress := _format_progress(drain)) != last_progress:
             print_progress(args, progress)
@@ -129,7 +128,7 @@ def _wait_for_other_node(client: DaemonClient, args: argparse.Namespace) -> tupl
         if status["nodes"][args.target]["state"] == "absent":
             raise CommandFailed(f"drain: {args.target} no longer reports; see yrnode status")
         if request and not request["should_run"]:
-            command = read_command(args.target, status)
+            command = request["command"]
             if command is None or command["verb"] != "drain":
                 raise CommandFailed(_CANCELLED)
             finished = finished or time.monotonic() < limit - _POLL_PERIOD_S

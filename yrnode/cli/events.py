@@ -14,7 +14,6 @@ from yrnode.cli import broken_pipe
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.names import reject_unknown_name
-from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.compat.migration.event_log import convert_event_log
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.model.event import Event, EventType
@@ -99,7 +98,7 @@ def _follow_events(
 
 def _print_events(events: Iterable[dict[str, Any]], output: str) -> None:
     for event in events:
-        print(json.dumps(add_deprecated_keys("events", event)) if output == "json" else format_event(event))
+        print(json.dumps(event) if output == "json" else format_event(event))
     sys.stdout.flush()
 
 

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 from yrnode import __version__
 from yrnode.cli.command_place import HOST_COMMAND, belongs_in_container, find_remote_cluster
 from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys, list_problem_sections
-from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
 
@@ -127,11 +126,11 @@ def _run_command(argv: list[str]) -> int:
     if name in ("-V", "--version", "version"):
         print(f"yrnode {__version__}")
         return 0
-    if name not in COMMANDS and name not in HIDDEN_COMMANDS:
+    if name not in COMMANDS:
         problem = "put the command first" if name.startswith("-") else f'there is no command "{name}"'
         raise UsageError(f"yrnode: {problem}: {', '.join(COMMANDS)}; see yrnode --help")
     try:
-        args = parse_arguments(create_parser(name), argv[1:])
+        args = create_parser(name).parse_args(argv[1:])
     except SystemExit as e:  # after --help
         return int(e.code or 0)
     for option, commands in _IGNORED_OPTIONS.items():
@@ -160,9 +159,9 @@ def _summarize_error(error: UsageError, args: argparse.Namespace) -> UsageError:
 
 def create_parser(name: str) -> CommandParser:
     """Create the parser of a command. The man page and the completions of shells are generated from it too."""
-    module, description = HIDDEN_COMMANDS.get(name) or (f"yrnode.cli.{COMMANDS[name][0]}", COMMANDS[name][1])
+    module, description = COMMANDS[name]
     parser = CommandParser(f"yrnode {name}", f"{description[0].upper()}{description[1:]}.")
-    command = import_module(module)
+    command = import_module(f"yrnode.cli.{module}")
     command.add_arguments(parser)
     add_common_options(parser)
     parser.set_defaults(run=command.run, verb=name)
@@ -182,7 +181,7 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
 def _format_help(name: str) -> str:
     if not name or name.startswith("-") or name == "help":
         return format_overview({command: text for command, (_, text) in COMMANDS.items()})
-    parts = [create_parser(name).format_help().rstrip()] if name in COMMANDS or name in HIDDEN_COMMANDS else []
+    parts = [create_parser(name).format_help().rstrip()] if name in COMMANDS else []
     parts += explain_name(name)
     if not parts:
         from difflib import get_close_matches

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result, print_warnings
-from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import identify_node, list_local_nodes
@@ -99,7 +98,7 @@ def _print_nodes(args: argparse.Namespace, rendered: Sequence[RenderedNodeJson])
             print(line)
         return
     for at, node in enumerate(rendered):
-        print(", " if at else "[", json.dumps(add_deprecated_keys(args.verb, node)), sep="", end="")
+        print(", " if at else "[", json.dumps(node), sep="", end="")
     print("]")
 
 

@@ -21,7 +21,6 @@ from yrnode.cli.traffic_check import (
     RolloutTraffic,
     add_traffic_options,
     format_rollback_command,
-    list_replica_sets,
     list_updated_replicas,
     read_traffic_options,
 )
@@ -104,17 +103,8 @@ def _name_target(target: TargetJson) -> str:
     return f"{target['name']} on {target['node']}" if target["node"] else target["name"]
 
 
-def _parse_tier(target: TargetJson) -> Tier:
-    """Return the target's tier.
-
-    yrnode 0.1.0 reports none: its targets are serving groups, or named after their tier.
-    """
-    tiers = {tier.value: tier for tier in Tier if "tier" in target or tier not in (Tier.SERVICE, Tier.RELAY)}
-    return tiers.get(target.get("tier", target["name"]), Tier.ENGINE)
-
-
 def _list_replicas(config: ConfigJson) -> list[str]:
-    return [name for names in list_replica_sets(config) for name in names]
+    return [name for names in config["replica_sets"] for name in names]
 
 
 def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
@@ -127,15 +117,15 @@ def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
         TargetStatus(
             name=target["name"],
             node=target["node"],
-            tier=_parse_tier(target),
+            tier=Tier(target["tier"]),
             rollout=RolloutState(attempt=target["attempt"]),
             progress=known.get(target["progress"], RolloutProgress.WAITING),
             is_pending=target["pending"],
             is_removed=target["removed"],
             has_returned=target["returned"] is not None,
             changes=tuple(ConfigChange(c["key"], c["old_value"], c["new_value"]) for c in target["changes"]),
-            needed_by=tuple(target.get("needed_by", ())),
-            fenced_nodes=tuple(target.get("fenced_nodes", ())),
+            needed_by=tuple(target["needed_by"]),
+            fenced_nodes=tuple(target["fenced_nodes"]),
         )
         for target in config["targets"]
     ]
@@ -171,7 +161,7 @@ class Rollout:
         if steps and not args.dry_run:
             require_confirmation(args, "rollout", "Continue?")
             self._carry_out(steps, config)
-            if any(_parse_tier(target) is Tier.ROUTER for target, _ in steps):
+            if any(target["tier"] == Tier.ROUTER for target, _ in steps):
                 try:
                     self._drain_removed_groups()
                 except (CommandFailed, UsageError) as e:
@@ -191,7 +181,7 @@ class Rollout:
         results = self._check_traffic(unchecked, config)
         if not self._args.warning_confirmed:
             self._confirm_warnings(results)
-        pending = {t["name"] for t in config["targets"] if t["pending"] and _parse_tier(t) is Tier.ENGINE}
+        pending = {t["name"] for t in config["targets"] if t["pending"] and t["tier"] == Tier.ENGINE}
         for position, (target, plan) in enumerate(steps, 1):
             started_at = time.monotonic()
             self._roll_out(target, allow_outage=plan["has_outage"])
@@ -340,9 +330,9 @@ class Rollout:
         for status in self._poll_status(name):
             targets = status["config"]["targets"]
             own = next((t for t in targets if _name_target(t) == name), None)
-            joined = [t for t in targets if t["name"] in plan["joined"] and not t.get("fenced_nodes")]
+            joined = [t for t in targets if t["name"] in plan["joined"] and not t["fenced_nodes"]]
             found = [t for t in targets if t is own or t in joined]
-            is_only_router = _parse_tier(target) is Tier.ROUTER and not target["node"]
+            is_only_router = target["tier"] == Tier.ROUTER and not target["node"]
             if own is None and (target["removed"] or is_only_router):
                 self._print(f"{name}: removed")
                 return
@@ -370,7 +360,7 @@ class Rollout:
         They have just left the router, and the operator's next command stops them.
         """
         deadline = time.monotonic() + self._args.drain
-        groups = (target for target in read_config(self._client)["targets"] if _parse_tier(target) is Tier.ENGINE)
+        groups = (target for target in read_config(self._client)["targets"] if target["tier"] == Tier.ENGINE)
         for name in (group["name"] for group in groups if group["removed"] and group["progress"] != "stopped"):
             while (count := self._count_requests(name)) != 0 and time.monotonic() < deadline:
                 waiting = describe_unfinished(count) if count else "its requests"
@@ -381,8 +371,6 @@ class Rollout:
 
     def _count_requests(self, group: str) -> int | None:
         impact = self._client.post("/control/stop", {"target": group, "dry_run": True})
-        if "unfinished_requests" not in impact:
-            raise CommandFailed("this node's daemon is older than 0.3.0")
         count: int | None = impact["unfinished_requests"]
         return count
 
@@ -429,14 +417,13 @@ def _format_step(target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
         effects.append(f"unfinished requests get up to {format_time_span(plan['drain_s'])}")
     elif plan["interrupted"]:
         effects.append("unfinished requests are aborted")
-    if _parse_tier(target) is Tier.SERVICE:
+    if target["tier"] == Tier.SERVICE:
         effects.append(f"it {'stops' if target['removed'] else 'restarts'}, and no group restarts")
     effect = "; ".join(effects) or "no request is affected"
     yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
     yield from (f"  {line}" for line in format_changes(target["changes"]))
     yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
-    # A daemon of version 0.1.0 has none.
-    yield from (f"    {warning}" for warning in plan.get("warnings", ()))
+    yield from (f"    {warning}" for warning in plan["warnings"])
     if target["removed"]:
         return
     if any(change["key"] == "router.node" for change in target["changes"]):

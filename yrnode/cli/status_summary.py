@@ -10,12 +10,11 @@ from yrnode.api.cards import MAX_OF_ONE_KIND, CardWriter
 from yrnode.explain.availability.single_points import NEEDING_MORE_NPUS
 from yrnode.model.cause import Reason
 from yrnode.model.text import sanitize_text, shorten_names
-from yrnode.model.versions import is_before
 
 if TYPE_CHECKING:
     from yrnode.interface.availability import SinglePointJson
     from yrnode.interface.cards import CardJson
-    from yrnode.interface.status import StatusJson, VersionsJson
+    from yrnode.interface.status import StatusJson
 
 WRITER = CardWriter()
 _POSTPONING = (
@@ -25,7 +24,6 @@ _POSTPONING = (
     Reason.ETCD_DATA_LOST,
     Reason.NODES_DIFFER,
 )
-_OLD_DAEMON = "this node's daemon is still yrnode 0.1.0; restart yrnode to upgrade it"
 
 
 def format_summary(status: StatusJson) -> list[str]:
@@ -33,10 +31,8 @@ def format_summary(status: StatusJson) -> list[str]:
     findings = WRITER.list_findings(status["incidents"], status["problems"])
     notices = WRITER.list_notices(status["config"]["notices"])
     lines += format_cards((*findings, *list_repetitions(status), *notices), status["at"])
-    # A daemon of version 0.1.0 has neither of these keys.
-    lines += format_block("risk", map(_describe_risk, status.get("single_points", ())))
-    versions = describe_versions(status["versions"]) if "versions" in status else [_OLD_DAEMON]
-    lines += format_block("version", versions)
+    lines += format_block("risk", map(_describe_risk, status["single_points"]))
+    lines += format_block("version", _describe_upgrade(status["versions"]["nodes"]))
     return lines + format_block(f"on {status['node']}", _describe_own_node(status))
 
 
@@ -49,28 +45,23 @@ def _describe_risk(point: SinglePointJson) -> str:
 
 
 def list_repetitions(status: StatusJson, target: str = "") -> list[CardJson]:
-    """Return a card for each repeating fault, except those that an open incident shows.
-
-    A daemon of 0.1.0 has none.
-    """
+    """Return a card for each repeating fault, except those that an open incident shows."""
     open_names = {incident["name"] for incident in status["incidents"]}
-    listed = [r for r in status.get("repetitions", ()) if target in ("", r["target"])]
+    listed = [r for r in status["repetitions"] if target in ("", r["target"])]
     shown = [r for r in listed if r["incidents"][-1] not in open_names][:MAX_OF_ONE_KIND]
     return [WRITER.write_repetition(repetition, status["at"]) for repetition in shown]
 
 
-def describe_versions(versions: VersionsJson) -> Iterator[str]:
-    reached = versions["reached"]
-    awaited = versions["waits_for"]
-    behind = [node for version, nodes in versions["nodes"].items() if is_before(version, reached) for node in nodes]
-    if len(versions["nodes"]) > 1 or awaited or behind:
-        yield "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in versions["nodes"].items())
-    if awaited:
-        ending = f"when no node runs {reached} any more, a downgrade to it is no longer possible"
-        yield f"the upgrade waits for {shorten_names(awaited)}; {ending}"
-    yield from (f"postponed: {work}" for work in versions["postponed"])
-    if behind:
-        yield f"the cluster has reached {reached}, and {shorten_names(behind)} may misread its data; upgrade there"
+def _describe_upgrade(nodes_by_version: dict[str, list[str]]) -> list[str]:
+    """Describe an unfinished upgrade. The highest version is the last key."""
+    if len(nodes_by_version) < 2:
+        return []
+    *earlier, _ = nodes_by_version.values()
+    remaining = shorten_names([node for nodes in earlier for node in nodes])
+    return [
+        "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in nodes_by_version.items()),
+        f"the upgrade waits for {remaining}; until then, yrnode apply refuses changed files",
+    ]
 
 
 def _describe_own_node(status: StatusJson) -> Iterator[str]:

@@ -225,7 +225,6 @@ def build_backend_table(status: StatusJson, name: str) -> StatusTable:
 
 def build_check_table(checks: dict[str, CheckJson]) -> StatusTable:
     """Build the table of health checks. The one that has failed for longest is first."""
-    current = [(name, check) for name, check in checks.items() if not check.get("deprecated")]
-    ordered = sorted(current, key=lambda item: (not item[1]["failing"], -item[1]["consecutive_failures"]))
+    ordered = sorted(checks.items(), key=lambda item: (not item[1]["failing"], -item[1]["consecutive_failures"]))
     rows = [(n, c["status"], "" if c["age_s"] is None else f"{c['age_s']:.1f} s", c["detail"]) for n, c in ordered]
     return StatusTable(("check", "status", "age", "detail"), rows)

@@ -6,14 +6,13 @@ import os
 import sys
 from collections.abc import Iterable, Sequence
 
-from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
 
 def print_result(args: argparse.Namespace, result: object, lines: Sequence[str]) -> None:
     """Print `result` with `-o json`, else `lines`."""
-    print(json.dumps(add_deprecated_keys(args.verb, result)) if args.output == "json" else "\n".join(lines))
+    print(json.dumps(result) if args.output == "json" else "\n".join(lines))
 
 
 def print_json(args: argparse.Namespace, result: object) -> None:

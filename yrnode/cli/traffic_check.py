@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
-from yrnode.cli.client import DaemonClient, UnknownRequest
+from yrnode.cli.client import DaemonClient
 from yrnode.deploy.traffic_polling import EVIDENCE_PATH, describe_missing_relay, format_result, watch_traffic
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.traffic_check import TrafficCheck, TrafficCheckOptions
-from yrnode.model.versions import SIXTH_VERSION
 from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup, choose_groups
 
 if TYPE_CHECKING:
@@ -36,24 +35,19 @@ def read_traffic_options(args: argparse.Namespace) -> TrafficCheckOptions:
     return TrafficCheckOptions(TrafficCheck(args.traffic_check), args.traffic_timeout)
 
 
-def list_replica_sets(config: ConfigJson) -> list[list[str]]:
-    # The daemon of an earlier version reports one set.
-    return config.get("replica_sets", [config["replicas"]])
-
-
 def _list_groups_on_trial(config: ConfigJson) -> list[str]:
     """Return the groups that serve with the current revision, and can still roll back."""
     return [
         target["name"]
         for target in config["targets"]
-        if target.get("tier") == "engine" and target["progress"] == "ready"
+        if target["tier"] == "engine" and target["progress"] == "ready"
         if target["revision"] == config["revision"] and target["good"] not in (None, target["revision"])
     ]
 
 
 def list_updated_replicas(groups: Collection[str], config: ConfigJson) -> list[str]:
     """Return the replicas of these groups that have lately got the current revision."""
-    replicas = {name for names in list_replica_sets(config) if not set(names).isdisjoint(groups) for name in names}
+    replicas = {name for names in config["replica_sets"] if not set(names).isdisjoint(groups) for name in names}
     return [name for name in _list_groups_on_trial(config) if name in replicas]
 
 
@@ -72,7 +66,7 @@ def choose_watched_groups(
     groups = choose_groups(
         [name for name in on_trial if name in updated],
         [name for name in dict.fromkeys(on_trial + changed) if name not in updated],
-        ([name for name in names if name in serving] for names in list_replica_sets(now)),
+        ([name for name in names if name in serving] for names in now["replica_sets"]),
         restart_s,
         partial(_lacks_change, planned),
     )
@@ -125,8 +119,6 @@ class RolloutTraffic:
         self._read_config(updated)
         try:
             relays: list[object] = self._client.post(EVIDENCE_PATH, query)
-        except UnknownRequest:
-            return [describe_missing_relay("", f"the daemon is older than {SIXTH_VERSION}", is_transient=False)]
         except (CommandFailed, UsageError) as e:
             return [describe_missing_relay("", str(e), is_transient=isinstance(e, CommandFailed))]
         return relays

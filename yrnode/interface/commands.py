@@ -20,7 +20,6 @@ class FindingJson(TypedDict):
     message: Annotated[str, Doc("the check's finding")]
     needed: Annotated[str, Doc("the expected value or state")]
     advice: Annotated[str, Doc("the recommended fix")]
-    command: NotRequired[Annotated[str, Doc("a shell command that fixes it; only releases before 0.5.0 have one")]]
     note: NotRequired[Annotated[str, Doc("how to downgrade the blocker to a warning, or why it was downgraded")]]
 
 

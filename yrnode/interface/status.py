@@ -202,10 +202,7 @@ class OperatorRequestJson(TypedDict):
     requested_by: Annotated[str, Doc("the user that made the request")]
     reason: Annotated[str, Doc("the reason given for the request")]
     requested_at: Annotated[str, Doc("when the request was made")]
-    command: Annotated[
-        OperatorCommandJson | None,
-        Doc("the `stop` or `drain` command that made the request; only from 0.4.0 or later"),
-    ]
+    command: Annotated[OperatorCommandJson | None, Doc("the `stop` or `drain` command that made the request")]
 
 
 class BackendJson(TypedDict):
@@ -237,7 +234,7 @@ class DrainJson(TypedDict):
         int | None, Doc("the number of in-flight requests; null if a rank does not report it")
     ]
     detail: Annotated[str, Doc("why the deregistration or the number of in-flight requests is unknown")]
-    command: Annotated[OperatorCommandJson | None, Doc("set if a command of 0.4.0 or later drains the whole node")]
+    command: Annotated[OperatorCommandJson | None, Doc("set if a command drains the whole node")]
 
 
 class FailedTaskJson(TypedDict):
@@ -247,13 +244,11 @@ class FailedTaskJson(TypedDict):
 
 
 class VersionsJson(TypedDict):
-    reached: Annotated[str, Doc("the version that all nodes have run together. No node may be downgraded below it")]
-    reached_at: Annotated[str | None, Doc("when all nodes first ran that version")]
     nodes: Annotated[dict[str, list[str]], Doc("the registered nodes, keyed by version, the lowest version first")]
-    waits_for: Annotated[list[str], Doc("during an upgrade, the nodes that are absent or run an older version")]
-    postponed: Annotated[
-        list[str], Doc("changes that are postponed until these nodes are upgraded, or a group next starts")
-    ]
+    # Delete in 0.8.0: the commands `status` and `deploy` of 0.6.0 fail without these three keys.
+    reached: Annotated[str, Doc("only for the commands of 0.6.0: the lowest version in `nodes`")]
+    waits_for: Annotated[list[str], Doc("only for the commands of 0.6.0: always empty")]
+    postponed: Annotated[list[str], Doc("only for the commands of 0.6.0: always empty")]
 
 
 class StatusJson(ClusterStatusJson):

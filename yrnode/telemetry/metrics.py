@@ -12,7 +12,6 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, disable_cre
 from prometheus_client.core import Metric, Sample
 from prometheus_client.registry import Collector
 
-from yrnode.compat.deprecated.metrics import add_deprecated_metrics
 from yrnode.config.certificates import read_expiry
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
@@ -33,11 +32,13 @@ RECONCILE_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025,
 
 
 @dataclass
-class _WithOldNames(Collector):
+class _OneFamily(Collector):
+    """Presents one metric to `generate_latest`, which takes only collectors."""
+
     family: Metric
 
     def collect(self) -> Iterable[Metric]:
-        return add_deprecated_metrics([self.family])
+        return [self.family]
 
 
 class Metrics:
@@ -101,7 +102,7 @@ class Metrics:
         """
         samples, text = self._formatted.get(family.name, (None, b""))
         if samples != family.samples:
-            text = generate_latest(_WithOldNames(family))
+            text = generate_latest(_OneFamily(family))
             self._formatted[family.name] = family.samples, text
         return text
 

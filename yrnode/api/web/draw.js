@@ -28,13 +28,9 @@ function drawFact(name, value) {
   return value === null || value === undefined || value === "" ? null : h("span", {class: "num"}, t(name) + " " + value);
 }
 
-function listChecks(component) {
-  return Object.entries(component.checks).filter(([, check]) => !check.deprecated);
-}
-
 function listFailingChecks(component) {
   if (!CHECKED_STATES.has(component.state)) return [];
-  return listChecks(component).filter(([, check]) => check.status === "fail");
+  return Object.entries(component.checks).filter(([, check]) => check.status === "fail");
 }
 
 function drawAlert(level, title, lines, key = title) {
@@ -61,7 +57,7 @@ function drawCheck(name, check, level) {
 
 /* `component` needs a state and checks. If it is not running, the results are old. */
 function drawChecks(component) {
-  const checks = listChecks(component);
+  const checks = Object.entries(component.checks);
   if (!checks.length) return null;
   const failing = listFailingChecks(component);
   const getCheckLevel = (check) => {
