@@ -135,8 +135,11 @@ lint: $(VENV)/.dev
 	MYPYPATH=packaging/tools $(VENV)/bin/mypy --explicit-package-bases docs/*.py docs/site/*.py
 
 # What the commands of the README and the quick start install. Their tests have no network.
+# For this machine, pip may choose wheels that need a later glibc than `yrnode deploy` accepts.
 $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
+	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $(<D)/base.txt -d $(@D) \
+		--only-binary :all: --platform manylinux2014_$$(uname -m) --platform manylinux_2_28_$$(uname -m)
 	@touch $@
 
 $(VENV)/router-wheels/.done: | $(VENV)/.dev

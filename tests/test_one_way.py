@@ -45,13 +45,12 @@ READ_ANSWERS = {
     "yrnode.cli.client",
     "yrnode.programs.datasystem.worker_kv",
     "yrnode.process.systemd_job",
-    "yrnode.programs.etcd.certificate_authority",
     "yrnode.deploy.ssh.wheels",
     "yrnode.deploy.agent.agent",
     "yrnode.deploy.agent.host_facts",
     "yrnode.deploy.agent.stale_mounts",
 }
-"""These modules limit their reads, except for the last six, which run the system's own tools.
+"""These modules limit their reads, except for the last five, which run the system's own tools.
 Use `process.output` to read the output of other programs."""
 SERVERS = (
     "yrnode.relay.",

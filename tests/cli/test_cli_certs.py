@@ -125,25 +125,20 @@ def test_without_tls_in_the_file_it_explains_what_to_write(file: Path, capsys: p
     assert set(json.loads(capsys.readouterr().out)) == {"directory", "valid_until", "copy"}
 
 
+def test_no_other_program_is_needed(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "/nowhere")
+    assert main(["certs", "--config", str(file)]) == 0
+
+
 @pytest.mark.parametrize(
-    ("more", "path", "words"),
+    ("more", "words"),
     [
-        ("etcd: {external: ['http://h:1']}\n", "", "yrnode does not run this etcd"),
-        ("etcd: {tls: {ca: /a, cert: /b, key: /c}}\n", "", "of another CA"),
-        (TLS, "/nowhere", "install the package openssl"),
+        ("etcd: {external: ['http://h:1']}\n", "yrnode does not run this etcd"),
+        ("etcd: {tls: {ca: /a, cert: /b, key: /c}}\n", "of another CA"),
     ],
 )
-def test_an_error_is_one_line(
-    file: Path,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    more: str,
-    path: str,
-    words: str,
-) -> None:
+def test_an_error_is_one_line(file: Path, capsys: pytest.CaptureFixture[str], more: str, words: str) -> None:
     file.write_text(FILE + more)
-    if path:
-        monkeypatch.setenv("PATH", path)
     assert main(["certs", "--config", str(file)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert words in line

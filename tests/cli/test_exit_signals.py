@@ -32,6 +32,13 @@ with exit_signals.exit_on_signals():
         {cleanup}
         print("clean")
 """
+SIGNAL_IN_WRITE = """\
+import os, signal, stat, sys
+from yrnode.cli.main import main
+
+os.fsync = lambda fd: stat.S_ISREG(os.fstat(fd).st_mode) and signal.raise_signal(signal.SIGTERM)
+main(sys.argv[1:])
+"""
 SIGNAL_IN_WORKER = """\
 import signal, threading, types
 from yrnode.cli.exit_signals import exit_on_signals
@@ -73,21 +80,27 @@ def test_the_cleanup_after_a_hangup(before, cleanup, outcome):
         ("init --hosts npu1 --model /models/m --config new.yaml", signal.SIGTERM),
         ("check --all --trial --config cluster.yaml", signal.SIGTERM),
         ("collect --all --trial --config cluster.yaml tmp", signal.SIGHUP),
-        ("certs --config cluster.yaml", signal.SIGTERM),
     ],
 )
 async def test_a_terminated_command_leaves_no_temporary_file(tmp_path, command, number):
     (tmp_path / "cluster.yaml").write_text(REMOTE_CLUSTER)
     temporary = tmp_path / "tmp"
     temporary.mkdir()
-    for name in ("ssh", "openssl"):
-        (tmp_path / name).write_text(SIGNAL_SENDER.format(number=number))
-        (tmp_path / name).chmod(0o755)
+    (tmp_path / "ssh").write_text(SIGNAL_SENDER.format(number=number))
+    (tmp_path / "ssh").chmod(0o755)
     env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(temporary)}
     async with follow_process(*command.split(), env=env, cwd=tmp_path) as process:
         _, errors = await asyncio.wait_for(process.communicate(), scale(60))
     assert os.listdir(temporary) == []
     assert (process.returncode, errors) == (128 + number, b"")
+
+
+def test_terminated_certs_leaves_no_half_written_key(tmp_path):
+    (tmp_path / "cluster.yaml").write_text(REMOTE_CLUSTER)
+    argv = [sys.executable, "-c", SIGNAL_IN_WRITE, "certs", "--config", str(tmp_path / "cluster.yaml")]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(60), check=False)
+    assert (done.returncode, done.stderr) == (128 + signal.SIGTERM, "")
+    assert os.listdir(tmp_path / "ca") == []
 
 
 def test_a_signal_to_a_worker_thread_ends_the_wait_for_the_hosts():

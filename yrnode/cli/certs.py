@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import time
 from pathlib import Path
@@ -19,7 +20,7 @@ from yrnode.config.local_node import find_interface
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
-from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
+from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, are_different_authorities, issue_certificates
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import CertificatesJson
@@ -81,8 +82,9 @@ def run(args: argparse.Namespace) -> int:
     }
     issued = f"{ca_dir / SHARED / destination.name}: one certificate" if is_shared else f"{ca_dir}: certificates"
     lines = [f"{issued} for {', '.join(written.nodes)}, valid until {valid_until}.", title]
-    if is_other_authority(ca_dir, destination / CA):
-        lines.append(OTHER_CA.format(installed=destination / CA, ca_dir=ca_dir))
+    with contextlib.suppress(OSError):
+        if are_different_authorities((ca_dir / CA).read_bytes(), (destination / CA).read_bytes()):
+            lines.append(OTHER_CA.format(installed=destination / CA, ca_dir=ca_dir))
     lines += [BACKUP.format(ca_dir=ca_dir, key=CA_KEY), ADDING]
     if running.nodes.keys() - written.nodes.keys():
         lines.append(OMITTED)

@@ -14,7 +14,7 @@ from yrnode.config.load import ClusterFile
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.deploy.hosts.fleet import HostsFailed
 from yrnode.model.text import shorten_names
-from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
+from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, are_different_authorities, issue_certificates
 from yrnode.util.synced_files import create_directory, replace_file
 
 SECRET = 0o600
@@ -85,7 +85,7 @@ class Certificates:
         has_authority = (self.ca_dir / CA).exists()
         if authorities and has_authority:
             installed = next(iter(authorities.values()))
-            self.has_other_authority = self._are_different_authorities((self.ca_dir / CA).read_bytes(), installed)
+            self.has_other_authority = are_different_authorities((self.ca_dir / CA).read_bytes(), installed)
         lacking = [name for name, present in hosts.items() if not present.keys() >= set(self.paths)]
         if not lacking:
             return {}
@@ -107,23 +107,14 @@ class Certificates:
         return dict.fromkeys(lacking, files)
 
     def _reject_mixed_authorities(self, authorities: Mapping[str, bytes]) -> None:
-        """Raise HostsFailed if the hosts have different CAs. `authorities` has each node's CA certificate.
-
-        The certificate of a renewed CA differs, but has the same key.
-        """
+        """Raise HostsFailed if the hosts have different CAs. `authorities` has each node's CA certificate."""
         contents = [content for content, _ in Counter(authorities.values()).most_common()]
-        foreign = [content for content in contents[1:] if self._are_different_authorities(contents[0], content)]
+        foreign = [content for content in contents[1:] if are_different_authorities(contents[0], content)]
         if foreign:
             usual = shorten_names([name for name, content in authorities.items() if content not in foreign])
             problem = f"its certificates were signed by a different CA than those of {usual}"
             advice = f"remove the wrong ones from {self.paths[0].parent}, and deploy with the directory ca"
             raise HostsFailed((name, f"{problem}; {advice}") for name in authorities if authorities[name] in foreign)
-
-    def _are_different_authorities(self, one: bytes, other: bytes) -> bool:
-        scratch = self._copy.parent
-        (scratch / CA).write_bytes(one)
-        (scratch / "other.crt").write_bytes(other)
-        return is_other_authority(scratch, scratch / "other.crt")
 
     def save(self) -> None:
         """Write the new files to the operator's directory `ca`. Call this before a host gets a certificate.
