@@ -236,6 +236,14 @@ def test_only_transitive_runtime_dependencies_are_selected(tmp_path: Path) -> No
         names("3.11")
 
 
+@pytest.mark.parametrize(("python", "tag"), [("3.10", "cp39"), ("3.11", "cp311"), ("3.13", "cp311")])
+def test_of_two_usable_wheels_the_one_that_pip_downloads_is_selected(tmp_path: Path, python: str, tag: str) -> None:
+    for built_for in ("cp39", "cp311"):
+        wheel(tmp_path, "a").rename(tmp_path / f"a-1-{built_for}-abi3-manylinux2014_aarch64.whl")
+    (found,) = select_wheels(["a"], None, Platform(python, "aarch64"), tmp_path)
+    assert found.name.split("-")[2] == tag
+
+
 def test_a_wheel_with_another_hash_is_not_selected(tmp_path: Path) -> None:
     file = wheel(tmp_path, "a")
     arguments = ["a"], [Pin("a", "1", "", (hash_file(file),))], Platform("3.11", "x86_64"), tmp_path

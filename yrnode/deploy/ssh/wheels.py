@@ -77,16 +77,21 @@ class Platform:
         return not marker or Marker(str(marker)).evaluate(values)
 
     def can_run(self, wheel: Path) -> bool:
+        return self.rate_wheel(wheel) > 0
+
+    def rate_wheel(self, wheel: Path) -> int:
+        """Return how well a wheel fits, in pip's order of preference. It is 0 if the wheel cannot run."""
         version = tuple(map(int, self.python.split(".")))
         interpreter = f"cp{self.python.replace('.', '')}"
-        supported = {
+        supported = [
             *tags.cpython_tags(version, [interpreter], self.systems),
             *tags.compatible_tags(version, interpreter, self.systems),
-        }
+        ]
         try:
-            return not supported.isdisjoint(parse_wheel_filename(wheel.name)[3])
+            own = parse_wheel_filename(wheel.name)[3]
         except InvalidWheelFilename:
-            return False
+            return 0
+        return next((len(supported) - at for at, tag in enumerate(supported) if tag in own), 0)
 
 
 def parse_pins(text: str) -> list[Pin]:
@@ -133,7 +138,9 @@ def select_wheels(
     """
     hashes = {digest for pin in pins or () if platform.matches(pin.marker) for digest in pin.hashes}
     usable = (w for w in directory.glob("*.whl") if platform.can_run(w) and (pins is None or hash_file(w) in hashes))
-    available = {name: wheel for name, _, wheel in sorted((*parse_wheel_filename(w.name)[:2], w) for w in usable)}
+    # A wheelhouse must give the wheels that a download gives, or the other source would upgrade every node.
+    rated = sorted((*parse_wheel_filename(w.name)[:2], platform.rate_wheel(w), w) for w in usable)
+    available = {name: wheel for name, _, _, wheel in rated}
     found: dict[str, Path] = {}
     ahead = list(required)
     while ahead:
