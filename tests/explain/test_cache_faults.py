@@ -113,19 +113,19 @@ def test_lost_test_prompts_restart_no_busy_rank_whose_breaker_is_open(breaker, i
 
 @pytest.mark.parametrize("verb", ["stop", "restart"])
 @pytest.mark.parametrize(
-    ("breaker", "version", "reported", "stalling"),
+    ("breaker", "reported", "stalling"),
     [
-        (CLOSED, "0.5.0", (), []),
-        (MISSING, "0.5.0", (), ["serve"]),
-        (None, "0.5.0", ("far",), ["serve", "far"]),
-        (CLOSED, "0.4.0", (), ["far"]),
+        (CLOSED, (), []),
+        (MISSING, (), ["serve"]),
+        (None, ("far",), ["serve", "far"]),
+        (CLOSED, ("far",), ["far"]),
     ],
 )
-def test_the_impact_of_a_worker_names_the_groups_of_all_nodes(verb, breaker, version, reported, stalling):
+def test_the_impact_of_a_worker_names_the_groups_of_all_nodes(verb, breaker, reported, stalling):
     layouts = {**LAYOUTS, "far": GroupLayout(("n1",), stores_in_workers=True), "plain": GroupLayout(("n1",))}
     worker = view("worker", spec=replace(spec("worker"), cache_group="cache"))
     s = build_snapshot(view(RANK, breaker=breaker), worker, group_layouts=layouts)
-    other = NodeRegistration("i", version=version, health=NodeHealth(groups_without_breaker=reported))
+    other = NodeRegistration("i", health=NodeHealth(groups_without_breaker=reported))
     request = resolve_request(verb, "worker", change_cluster(s, nodes={"n1": other}))
     title, *_, own, far = format_impact(describe_impact(request, compute_impact(request), accepted=False))
     assert title.endswith("does not affect etcd, router")
@@ -138,7 +138,7 @@ def test_the_impact_of_a_worker_names_the_groups_of_all_nodes(verb, breaker, ver
 
 def test_the_impact_of_a_worker_warns_on_each_node_where_vllm_hides_failed_loads():
     own = build_snapshot(view(RANK, breaker=BreakerReport(hides_failed_loads=True)))
-    reporting = NodeRegistration("i", version="0.5.0", health=build_health(own))
+    reporting = NodeRegistration("i", health=build_health(own))
     other = change_cluster(build_snapshot(view(RANK, breaker=CLOSED)), nodes={"n1": reporting})
     for s in (own, other):
         (line,) = describe_worker_stop(["serve"], [ME], s)

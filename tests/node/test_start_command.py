@@ -46,7 +46,6 @@ def test_an_unknown_container_gets_no_command(monkeypatch, tmp_path):
     [
         ({"a": "start a", "b": "start b"}, ["start b"]),
         ({"a": "start a", "b": ""}, []),
-        ({"a": "start a", "b": None}, ["start a"]),
         ({"a": "start a"}, ["start a"]),
         ({}, ["systemctl start yrnode"]),
     ],

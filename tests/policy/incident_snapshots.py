@@ -11,10 +11,11 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames, NodeRegistration
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity
-from yrnode.model.incident import FaultReport, Incident, NodeHealth, NodeTime, Problem
+from yrnode.model.incident import FaultReport, Incident, NodeFaults, NodeHealth, NodeTime, Problem, RankFault
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, NodeAbsence, Snapshot
+from yrnode.policy.cluster.node_faults import SERVICE_FAILURES, is_about_router
 
 NODES = (ME, "n1", "n2")
 NO_ETCD: dict[str, Any] = {"etcd_available": False, "cluster_synced": False, "etcd_status_since": 92.0}
@@ -80,7 +81,17 @@ def lose(s: Snapshot, node: str, connection: Connection = Connection.NO_ANSWER, 
 
 
 def add_health(s: Snapshot, node: str, **fields: Any) -> Snapshot:
-    return change_cluster(s, nodes={**s.cluster.nodes, node: NodeRegistration("i", health=NodeHealth(**fields))})
+    """Let the node publish these fields, and the faults that a daemon publishes beside such problems."""
+    problems = fields.get("problems", ())
+    reasons = {problem.cause.reason for problem in problems}
+    faults = NodeFaults(
+        ranks=tuple(RankFault(problem.interrupts, problem.cause) for problem in problems if problem.interrupts),
+        is_router_impaired=any(map(is_about_router, problems)),
+        is_service_failing=not reasons.isdisjoint(SERVICE_FAILURES),
+        is_host_faulty=Reason.HOST_FAULT in reasons,
+    )
+    health = NodeHealth(**{"faults": faults, **fields})
+    return change_cluster(s, nodes={**s.cluster.nodes, node: NodeRegistration("i", health=health)})
 
 
 def add_problem(s: Snapshot, reason: Reason, **fields: Any) -> Snapshot:

@@ -24,7 +24,6 @@ from yrnode.model.revision import RolloutState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import NodeAbsence, Snapshot
 from yrnode.model.spec import CheckSpec
-from yrnode.model.versions import SECOND_VERSION, ClusterVersion
 from yrnode.policy.components import component
 from yrnode.policy.group import decision
 from yrnode.policy.routing.ladder import MIN_INTERVAL_S, decide_change
@@ -78,7 +77,7 @@ def create_service(layout: RouterLayout = SPLIT, *, cache: bool = True, **decode
     nodes = dict.fromkeys((ME, "n1", "n2"), NodeRegistration("i"))
     s = Snapshot(100.0, 0.0, {"router": router}, etcd_available=True, node_name=ME, cluster_synced=True)
     s = replace(s, cluster=ClusterState(9, "uuid", nodes=nodes), group_layouts=layouts, router_layout=layout)
-    s = replace(s, router=RouterStatus("command", ""), cluster_version=ClusterVersion(SECOND_VERSION))
+    s = replace(s, router=RouterStatus("command", ""))
     for name in NODES:
         s = set_group(s, name)
     return settle(set_result(s, CheckStatus.OK))
@@ -155,7 +154,6 @@ def test_each_remedy_that_is_not_ruled_out_is_tried_once(
         (pause(create_service(), "pre"), "healing is paused"),
         (replace(create_service(), ladder=Ladder()), "the test has never passed with this revision"),
         (set_group(create_service(), "dec", 2, rollout=RolloutState("2-b")), "has never passed with this revision"),
-        (replace(create_service(), cluster_version=ClusterVersion()), "remedies need yrnode 0.2.0 on all nodes"),
         (change_ladder(create_service(), began_at=50.0), "remedies were tried less than an hour ago"),
         (publish(create_service(), "n2", answering_groups=("dec",)), ""),
         (add_fault(create_service(), "pre"), ""),

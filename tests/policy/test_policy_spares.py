@@ -31,8 +31,6 @@ class Spares(TwoRevisions):
 
     def __init__(self, both: Edits | None = None) -> None:
         super().__init__({}, SPARE | (both or {}))
-        for name in self.state.cluster.nodes:
-            self.register(name, version="0.2.0")
 
     def register(self, name: str, **fields: Any) -> None:
         nodes = self.state.cluster.nodes
@@ -92,7 +90,6 @@ Change = Callable[[Spares], object]
         (lambda c: c.request("blue", paused=True), "blue is paused"),
         (lambda c: c.request("green", paused=True), 200),
         (lambda c: c.vacate("blue", "b"), "blue serves without it, and would have to restart"),
-        (lambda c: c.register("c", version="0.1.0"), "c runs yrnode 0.1.0; upgrade it"),
         (lambda c: c.lose("d"), "no spare is available"),
         (lambda c: c.request("d", should_run=False), "no spare is available"),
         (lambda c: c.report("d", check=RevisionCheck(c.new, "no weights")), "no spare is available"),

@@ -16,12 +16,12 @@ from yrnode.deploy.plan import replacement_status
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
-from yrnode.model.incident import NodeFaults, NodeHealth, RankFault
+from yrnode.model.incident import NodeFaults, RankFault
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.remedy import Ladder, Remedy, Step
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.model.snapshot import NodeProblem, Snapshot
-from yrnode.policy.cluster.node_faults import adapt_to_earlier_nodes, read_faults
+from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.published_health import get_outline, limit_problems
 from yrnode.policy.revisions.report import list_target_statuses
@@ -30,11 +30,10 @@ from yrnode.store import codec
 
 DECIDING = ("yrnode.policy.", "yrnode.cli.", "yrnode.deploy.", "yrnode.node.", "yrnode.programs.")
 READERS = {
-    # They publish or translate them.
+    # They publish them.
     "yrnode.node.problems",
     "yrnode.node.coordination.node_registrar",
     "yrnode.policy.published_health",
-    "yrnode.policy.cluster.node_faults",
     # They only put them into messages, or update their own ones.
     "yrnode.cli.rollout",
     "yrnode.cli.status_details",
@@ -136,10 +135,8 @@ RESTARTED_ROUTER = Ladder(steps=(Step(Remedy.ROUTER, Cause(Reason.SERVICE_FAILED
         (snapshot(create_silent_rank(RANKS[0])), NodeFaults(ranks=(RankFault("serve", SILENT),))),
     ],
 )
-def test_a_node_without_faults_is_read_from_its_problems(own, faults):
-    health = build_health(own)
-    assert read_faults(health) == faults
-    assert read_faults(replace(health, faults=None)) == faults
+def test_a_node_publishes_its_faults(own, faults):
+    assert read_faults(build_health(own)) == faults
 
 
 def test_equal_faults_are_published_once_and_their_texts_may_wait():
@@ -148,16 +145,3 @@ def test_equal_faults_are_published_once_and_their_texts_may_wait():
     assert read_faults(one).ranks == (RankFault("serve", SILENT),)
     assert one != other
     assert get_outline(one) == get_outline(other)
-
-
-def read_as_earlier_node(health: NodeHealth) -> NodeFaults:
-    return read_faults(NodeHealth(problems=limit_problems(adapt_to_earlier_nodes(health).problems, "n0")))
-
-
-@pytest.mark.parametrize("is_outdated", [False, True])
-def test_an_earlier_node_waits_for_a_router_that_only_has_a_problem(is_outdated):
-    own = add_shown_problem(snapshot(has_outdated_router=is_outdated), Reason.DEGRADED, "router")
-    others = {str(number): NodeProblem(Cause(Reason.SLOW_REPLICA, "is slow"), 0.0) for number in range(9)}
-    assert read_as_earlier_node(build_health(own)).is_router_impaired == is_outdated
-    own = replace(own, problems={"others": others, **own.problems})
-    assert read_as_earlier_node(build_health(own)).is_router_impaired == is_outdated

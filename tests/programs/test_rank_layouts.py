@@ -9,7 +9,6 @@ from yrnode.config import layout
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
 from yrnode.node.coordination.node_prober import list_group_ports
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.vllm.client.completion import create_server
@@ -141,11 +140,10 @@ def test_only_a_single_api_server_counts_the_load(render, group, count, flag, ha
     assert (get_params(spec, "progress")["load"], METRICS_DIR not in spec.env) == (has_one, has_one)
 
 
-def test_the_directory_for_shared_metrics_waits_for_all_nodes_and_yields_to_the_file(render):
+def test_the_directory_for_shared_metrics_is_removed_and_yields_to_the_file(render):
     group = {"ranks": TWO, "args": {"api-server-count": 2}}
     spec = render(group)["rank/serve/0"]
-    assert spec.select_command(SECOND_VERSION).env[METRICS_DIR] in map(str, spec.stale_paths)
-    assert METRICS_DIR not in spec.select_command(FIRST_VERSION).env
+    assert spec.env[METRICS_DIR] in map(str, spec.stale_paths)
     assert METRICS_DIR not in render(group | {"unset": [METRICS_DIR]})["rank/serve/0"].env
     assert render(group | {"env": {METRICS_DIR: "/own"}})["rank/serve/0"].env[METRICS_DIR] == "/own"
 

@@ -16,7 +16,6 @@ from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.redaction import Redactor
 from yrnode.model.revision import Revision, RolloutState
 from yrnode.model.routing import RouterStatus
-from yrnode.model.versions import FOURTH_VERSION, ClusterVersion
 from yrnode.node.detectors import run_detectors
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import guards_by_default
@@ -182,11 +181,8 @@ def test_a_failed_script_does_not_open_the_entry():
     assert read_rules(two) is None
 
 
-def test_an_address_counts_only_until_all_nodes_are_upgraded():
-    two = TwoRevisions({}, OLD)
-    assert read_rules(two)["node_addresses"] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-    two.state.cluster_version = ClusterVersion(FOURTH_VERSION)
-    assert read_rules(two)["node_addresses"] == []
+def test_no_address_counts_as_a_node():
+    assert read_rules(TwoRevisions({}, OLD))["node_addresses"] == []
 
 
 def test_a_key_that_only_the_relay_has_is_redacted():

@@ -1,7 +1,6 @@
 """Behind a relay, the circuit breaker of vllm-router is off, so one client's bad requests block no other client."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
@@ -9,53 +8,28 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.routed_node import VLLM_ROUTER
-from yrnode.api.config_status import build_config_status
 from yrnode.fake_vllm.completions import ERROR_MARK
-from yrnode.model.lifecycle import ComponentState
-from yrnode.policy.revisions.report import build_revision_report
 
 FLAG = "--disable-circuit-breaker"
-RESTART = ["yrnode restart router"]
 REQUEST = {"model": "tiny", "prompt": "an ordinary prompt", "max_tokens": 10}
 BAD_REQUESTS = [{**REQUEST, "prompt": f"{ERROR_MARK} {number}"} for number in range(24)]
 REPLICAS = {"blue": FAKE, "green": FAKE}
 
 
 @pytest.mark.parametrize(
-    ("settings", "had_flag", "has_flag"),
+    ("settings", "has_flag"),
     [
-        ({}, False, True),
-        ({"router.kind": "ascend-proxy", "router.script": "/proxy.py"}, False, False),
-        ({"router.args.disable-circuit-breaker": True}, True, True),
-        ({"router.args.disable-circuit-breaker": False}, False, False),
-        ({"router.args.cb-failure-threshold": 100}, False, False),
-        ({"router.args.cb_timeout_duration_secs": 5}, False, False),
+        ({}, True),
+        ({"router.kind": "ascend-proxy", "router.script": "/proxy.py"}, False),
+        ({"router.args.disable-circuit-breaker": True}, True),
+        ({"router.args.disable-circuit-breaker": False}, False),
+        ({"router.args.cb-failure-threshold": 100}, False),
+        ({"router.args.cb_timeout_duration_secs": 5}, False),
     ],
 )
-def test_the_breaker_is_off_behind_a_relay_unless_the_file_configures_it(settings, had_flag, has_flag):
+def test_the_breaker_is_off_behind_a_relay_unless_the_file_configures_it(settings, has_flag):
     spec = TwoRevisions({}, settings).state.components["router"].spec
     assert spec.argv.count(FLAG) == has_flag
-    assert spec.select_command("0.3.0").argv.count(FLAG) == had_flag
-
-
-def list_advised_commands(two):
-    notices = build_config_status(two.create_snapshot())["notices"]
-    return [(n["commands"], n["remote_commands"]) for n in notices if n["kind"] == "router-breaker"]
-
-
-def test_the_status_names_each_running_router_of_an_earlier_version():
-    two = TwoRevisions({})
-    assert list_advised_commands(two) == []
-    two.change("router", has_earlier_command=True)
-    assert list_advised_commands(two) == [(RESTART, {})]
-    report = build_revision_report(two.create_snapshot())
-    two.change("router", state=ComponentState.STOPPED)
-    assert list_advised_commands(two) == []
-
-    nodes = two.state.cluster.nodes
-    other = replace(nodes["b"], health=replace(nodes["b"].health, revisions=report))
-    two.state.cluster = replace(two.state.cluster, nodes={**nodes, "b": other})
-    assert list_advised_commands(two) == [([], {"b": RESTART})]
 
 
 @pytest.fixture(scope="module")

@@ -89,7 +89,7 @@ class OperatorRequest(Extensible):
     def own_command(self) -> OperatorCommand | None:
         """The command that has made this very request, if it is known.
 
-        A node before 0.4.0 copies the command of the previous request, as it does with any unknown field.
+        A request that was stored before 0.4.0 may have the command of the previous one.
         """
         return self.command if self.command and self.command.seq == self.seq else None
 
@@ -133,12 +133,11 @@ class NodeRegistration:
     secret: Name = field(default="", repr=False)
     """With this credential the daemon administers the routers of other nodes."""
     downtimes: tuple[Downtime, ...] = ()
-    start_command: Text | None = None
-    """What starts this daemon on its host. Empty if it cannot find that out, and None before 0.5.0."""
+    start_command: Text = ""
+    """What starts this daemon on its host. Empty if it cannot find that out."""
 
     def __post_init__(self) -> None:
-        if self.start_command:
-            truncate_fields(self, "start_command")
+        truncate_fields(self, "start_command")
         facts = {truncate_text(name): truncate_text(value) for name, value in self.facts.items()}
         object.__setattr__(self, "facts", facts)
 

@@ -17,6 +17,9 @@ from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, trunca
 from yrnode.model.revision import RolloutState
 from yrnode.model.start_history import StartHistory
 
+STARTED_AS = "0.6.0"
+"""Delete in 0.8.0. Without it in the record, a daemon of 0.6.0 starts its ranks with the commands of 0.1.0."""
+
 
 class GroupKind(str, Enum):
     SERVING = "serving"  # ranks: if one fails, all restart
@@ -52,7 +55,7 @@ class GroupRecord(Extensible):
     etcd_data_id: Name = ""
     """The ID of etcd's data at the start of the cache."""
     etcd_nodes: tuple[Name, ...] = ()
-    """`etcd.nodes` at the last start, in the record of the cache. 0.1.0 leaves it empty."""
+    """`etcd.nodes` at the last start, in the record of the cache. A record that 0.1.0 has stored has none."""
     replacements: Count = 0
     """How many replacements of nodes there had been at the last start."""
     nodes: tuple[Name, ...] = ()
@@ -69,13 +72,13 @@ class GroupRecord(Extensible):
     recovery: EngineRecovery = field(default_factory=EngineRecovery)
     """The recovery of a running generation inside its engines."""
     started_as: Name = ""
-    """The lowest version of yrnode on its nodes at its start, whose commands all ranks get. 0.1.0 leaves it empty."""
+    """Delete in 0.8.0, with `STARTED_AS`. Only daemons of 0.6.0 read it."""
     left_blocks: tuple[BlockKind, ...] = ()
     """What its earlier generations may have left in the external cache."""
     longest_start_s: Delay = 0.0
     """The longest limit at which a start was still working (`policy/components/start_limit.py`)."""
     started_at: WallTime = 0.0
-    """When its members were allowed to start. Releases before 0.5.0 leave it as it is."""
+    """When its members were allowed to start."""
     collapsed_generation: Count = 0
     """The latest earlier generation whose model had collapsed, or 0 (`policy/ranks/cache_epochs.py`)."""
 
@@ -87,7 +90,7 @@ class GroupRecord(Extensible):
     def begin_next_generation(self, state: GroupState, cause: Cause) -> GroupRecord:
         """Return the record that follows a restart or a failure.
 
-        Every field is kept unless it is reset here, as an earlier version keeps the fields that it does not know.
+        Every field is kept unless it is reset here.
         """
         return replace(
             self,

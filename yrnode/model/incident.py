@@ -154,8 +154,8 @@ class NodeHealth:
     """The groups whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
     rejecting_settings: tuple[RejectingSettings, ...] = ()
     """The settings for which replicas have rejected requests of this node's relay."""
-    faults: NodeFaults | None = None
-    """The faults that decisions read. It is None before 0.6.0, so read it with `read_faults`."""
+    faults: NodeFaults | None = NodeFaults()
+    """The faults that decisions read, with `read_faults`. Delete in 0.8.0: None, which only 0.6.0 publishes."""
 
 
 @dataclass(frozen=True)

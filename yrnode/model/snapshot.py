@@ -114,8 +114,6 @@ class ComponentView:
     """The next failure is a drill and does not count."""
     exit_unobserved: bool = False
     """It exited while yrnode did not run."""
-    has_earlier_command: bool = False
-    """An earlier yrnode has started it with another command. For a rank, its group's record shows that instead."""
     last_fault: FaultReport | None = None
     """The fault of the last instance that was stopped."""
     longest_start_s: float = 0.0
@@ -429,7 +427,7 @@ class NodeView:
     """The URLs of the `relay_backends` that the relay has last received from this daemon."""
     relay_counts: RelayCounts | None = None
     relay_usage: tuple[RelayUsage, ...] = ()
-    """One for each process. A relay of 0.4.0 reports none."""
+    """One for each process."""
     dropped_access_lines: Mapping[str, int] = field(default_factory=dict)
     """By cause, how many requests this node's relay has left out of its access log."""
     is_relay_busy: bool = False

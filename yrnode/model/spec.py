@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -11,7 +11,6 @@ from yrnode.model.check_result import CheckName
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
-from yrnode.model.versions import is_before
 from yrnode.model.weights import WeightSource
 
 P = TypeVar("P")
@@ -100,15 +99,6 @@ class RequiredPort:
 
 
 @dataclass(frozen=True)
-class EarlierCommand:
-    """How the versions of yrnode `before` this one start a component."""
-
-    before: str
-    argv: tuple[str, ...]
-    env: Mapping[str, str]
-
-
-@dataclass(frozen=True)
 class ComponentSpec:
     """One component of this node.
 
@@ -192,13 +182,6 @@ class ComponentSpec:
     """It runs the relay: in front of the router, or as the router itself."""
     is_gateway: bool = False
     """It runs vllm-router, which yrnode has given `--enable-igw`."""
-    earlier_commands: tuple[EarlierCommand, ...] = ()
-    """The oldest one is first."""
-
-    def select_command(self, version: str) -> ComponentSpec:
-        """Return the specification with the command line and environment that this version of yrnode has."""
-        earlier = next((command for command in self.earlier_commands if is_before(version, command.before)), None)
-        return self if earlier is None else replace(self, argv=earlier.argv, env=earlier.env)
 
     def starts_after(self, other: ComponentSpec) -> bool:
         """Whether the tiers order the two. Services are outside of that order: `needed_by` lists what waits."""

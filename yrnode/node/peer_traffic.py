@@ -20,7 +20,6 @@ from yrnode.model.json_text import parse_json
 from yrnode.model.npu import NodeNpus
 from yrnode.model.traffic import NodeTraffic
 from yrnode.model.traffic_check import RelayEvidence
-from yrnode.model.versions import SIXTH_VERSION, THIRD_VERSION
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.store import codec
 from yrnode.store.credentials import Credentials, ReloadingContext
@@ -51,13 +50,12 @@ class _PeerRequest(Generic[T]):
 
     path: str
     kind: type[T]
-    added_in: str
     timeout_s: float
     body: object = None
 
 
-_TRAFFIC = _PeerRequest("/traffic", NodeTraffic, THIRD_VERSION, TIMEOUT_S)
-_NPUS = _PeerRequest("/npus", NodeNpus, SIXTH_VERSION, TIMEOUT_S)
+_TRAFFIC = _PeerRequest("/traffic", NodeTraffic, TIMEOUT_S)
+_NPUS = _PeerRequest("/npus", NodeNpus, TIMEOUT_S)
 
 
 @dataclass
@@ -101,7 +99,7 @@ class PeerTraffic:
         self, cluster: Cluster, nodes: list[str], absent: Collection[str], query: object
     ) -> list[RelayEvidence]:
         """Return what the relays of these nodes show for a `TrafficQuery`."""
-        request = _PeerRequest("/traffic-check", RelayEvidence, SIXTH_VERSION, EVIDENCE_TIMEOUT_S, query)
+        request = _PeerRequest("/traffic-check", RelayEvidence, EVIDENCE_TIMEOUT_S, query)
         present = [node for node in nodes if node in cluster.nodes and node not in absent]
         responses = dict.fromkeys(nodes, NOT_REPORTING) | await self._read_nodes(cluster, present, request)
         return [_describe_gap(n, found) if isinstance(found, str) else found for n, found in responses.items()]
@@ -147,8 +145,6 @@ class PeerTraffic:
             # One certificate may be valid for all nodes.
             if response.headers.get("Yrnode-Node") != f"{cluster.cluster}/{node}":
                 return "another program responds on api.peer_port"
-            if response.status == 404:
-                return f"yrnode is older than {request.added_in} there"
             if response.status != 200:
                 return _FailedRequest(f"HTTP {response.status}")
             return codec.load_record(request.kind, parse_json(await read_at_most(response, MAX_PAGE_BYTES)))

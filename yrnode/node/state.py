@@ -233,7 +233,7 @@ class NodeState(NodeView):
         previous = self.cluster
         self.cluster = cluster
         if cluster.nodes is not previous.nodes:
-            published = {name: n.start_command for name, n in cluster.nodes.items() if n.start_command is not None}
+            published = {name: n.start_command for name, n in cluster.nodes.items()}
             self.start_commands = {**self.start_commands, **published}
         if names := list(phase.list_groups_with_new_ready_node(previous, cluster)):
             self.last_ready_at = {**self.last_ready_at, **dict.fromkeys(names, now)}

@@ -38,7 +38,7 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
     match action.operation:
         case ComponentOperation.CLEAN:
             view = replace(view, cleanup_done=False, cleanup_blocker=None, memory=None, restart_request=None)
-            view = replace(view, exit_cause=None, exited_at=None, exit_unobserved=False, has_earlier_command=False)
+            view = replace(view, exit_cause=None, exited_at=None, exit_unobserved=False)
             return replace(view, stop_cause=None, fully_stopped=False)
         case ComponentOperation.START:
             # With a restart request, it would be stopped at once to be started again.

@@ -31,7 +31,6 @@ from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.routing import Desired
 from yrnode.model.snapshot import Connection, NodeAbsence
-from yrnode.model.versions import THIRD_VERSION, ClusterVersion
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.operator_requests import apply_request
@@ -413,7 +412,6 @@ async def test_a_stop_or_restart_takes_effect_when_the_requests_have_finished(
 ) -> None:
     state = serving.node_state
     monkeypatch.setattr(draining, "count_unfinished_requests", count := AsyncMock(return_value=1))
-    state.cluster_version = ClusterVersion(THIRD_VERSION)
     if verb == "stop":
         serving.draining.count_requests.return_value = 1
         assert (await serving.request(verb, target, dry_run=True))["unfinished_requests"] == 1

@@ -26,12 +26,10 @@ from yrnode.model.event import EventType
 from yrnode.model.incident import NodeHealth
 from yrnode.model.remedy import LadderReport
 from yrnode.model.replacement import Shutdown
-from yrnode.model.versions import SIXTH_VERSION, is_before
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
-from yrnode.policy.cluster.node_faults import adapt_to_earlier_nodes
 from yrnode.policy.published_health import get_outline, limit_problems, may_wait_for_next_write
 from yrnode.policy.routing.shared_address import NAME_CHECK
 from yrnode.process import process_table
@@ -119,8 +117,6 @@ class NodeRegistrar:
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
         state = self.node_state
-        if is_before(state.cluster_version.version, SIXTH_VERSION):
-            health = adapt_to_earlier_nodes(health)
         health = replace(health, problems=limit_problems(health.problems, state.node_name))
         if (self.registration.health, self.registration.clock_changes) != (health, state.clock_changes):
             self.registration = replace(self.registration, health=health, clock_changes=state.clock_changes)

@@ -124,7 +124,6 @@ def _create_view(view: ComponentView, instance: Instance, now: float) -> Compone
         started_ticks=record.started_ticks,
         ready_at=record.ready_at,
         exit_unobserved=instance.had_exited,
-        has_earlier_command=not view.spec.group and view.spec.select_command(record.version) is not view.spec,
         checks={check: replace(history, passed=is_ready) for check, history in view.checks.items()},
     )
 

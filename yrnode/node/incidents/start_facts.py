@@ -11,7 +11,6 @@ from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.start_history import StartFacts
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.process.paths import find_status, list_directory
 from yrnode.process.process_table import read_boot_id
 from yrnode.programs.vllm.preflight.ascend_versions import read_ascend_versions
@@ -23,8 +22,7 @@ _METADATA = ".dist-info"
 def read_start_facts(spec: ComponentSpec) -> StartFacts:
     versions = {**read_ascend_versions(Path("/"), spec.env), **_read_packages(spec), "Linux": os.uname().release}
     # Scripts of `env_from` may have changed them. Values can be secrets, and so are not kept.
-    env = spec.select_command(FIRST_VERSION).env
-    variables = {f"${name}": hashlib.sha256(os.fsencode(value)).hexdigest()[:4] for name, value in env.items()}
+    variables = {f"${name}": hashlib.sha256(os.fsencode(value)).hexdigest()[:4] for name, value in spec.env.items()}
     return StartFacts(read_boot_id(), versions, dict(_list_files(spec)) | variables)
 
 

@@ -8,8 +8,6 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_peer_urls, list_etcd_nodes
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import SECOND_VERSION
-from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.components import etcd_nodes as policy
 from yrnode.programs.etcd.preflight_version import LAST_LOSSY, can_lose_data
 from yrnode.store.connect import load_credentials
@@ -26,11 +24,7 @@ async def reject_unsafe_members(old: Cluster, new: Cluster, file: str, snapshot:
     nodes = list_etcd_nodes(new)
     if list_etcd_nodes(old) == nodes:
         return
-    if awaited := list_awaited_nodes(SECOND_VERSION, snapshot):
-        problem = f"a change needs yrnode {SECOND_VERSION} on all nodes; it does not run on node {awaited[0]}"
-    else:
-        problem = policy.find_unsafe_change(await _list_voters(old, snapshot), nodes, snapshot)
-    if problem:
+    if problem := policy.find_unsafe_change(await _list_voters(old, snapshot), nodes, snapshot):
         raise UsageError(f"{file}: etcd.nodes: {problem}")
 
 

@@ -25,7 +25,7 @@ WEIGHTS_TIMEOUT_S = 5.0
 def add_hash_seeds(new: LoadedRevision, loaded: Mapping[str, LoadedRevision], snapshot: Snapshot) -> LoadedRevision:
     """Return the revision with its seeds. `loaded`: the revisions in use, by ID. Blocks."""
     current = loaded[snapshot.revisions.current]
-    if not policy.allows_hash_seeds(snapshot) or has_overriding_program(new.cluster, current.engine_env):
+    if has_overriding_program(new.cluster, current.engine_env):
         return new
     active = policy.list_active_groups(snapshot)
     by_revision = group_pairs((policy.get_group_rollout(name, snapshot).revision, name) for name in active)

@@ -18,7 +18,6 @@ from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.model.units import MB
 from yrnode.node import background
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
-from yrnode.policy.cluster.versions import find_lowest_version
 from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
@@ -104,13 +103,10 @@ class Standbys:
             return standby.read_status()
 
     def _start_once(self, rank: str, snapshot: Snapshot) -> None:
-        """Start a standby once for each instance and environment of the rank.
-
-        An upgrade of yrnode may change the rank's next environment, and then its standby is replaced.
-        """
+        """Start a standby once for each instance and environment of the rank."""
         standby = self._standbys[rank]
         view = snapshot.components[rank]
-        spec = view.spec.select_command(find_lowest_version(snapshot.groups[view.restart_unit].nodes, snapshot))
+        spec = view.spec
         attempt = view.instance, spec.env
         if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
             return

@@ -8,9 +8,7 @@ from yrnode.config.routed_groups import list_answering_groups
 from yrnode.config.served_models import collect_served_names
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import FOURTH_VERSION
 from yrnode.policy.cluster.operator_requests import get_group_record
-from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.routing.api_keys import choose_key_sources, has_retired_keys
 from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
 
@@ -31,7 +29,6 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
     groups |= {name: groups[source] for name, source in choose_key_sources(snapshot).items() if source in groups}
     sends_own_key = router.is_sample_proxy or (router.kind == "vllm-router" and bool(router.prefill))
     is_accepted = all({NO_KEY, *own.api_keys.get(name, ())[:1]} & set(groups[name]["keys"]) for name in groups)
-    has_earlier_nodes = bool(list_awaited_nodes(FOURTH_VERSION, snapshot)) and not cluster.has_one_node
     return {
         "is_guarded": is_guarded,
         "groups": {name: groups[name] for name in list_answering_groups(cluster)},
@@ -40,7 +37,8 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
         "health_path": get_router_health(router).partition("?")[0],
         "further_paths": list(router.paths),
         "node_secrets": [node.secret for node in snapshot.cluster.nodes.values() if node.secret],
-        "node_addresses": [node.address for node in cluster.nodes.values()] if has_earlier_nodes else [],
+        # Delete in 0.8.0: a relay of 0.6.0 requires the key.
+        "node_addresses": [],
         "test_sources": [node.address for node in cluster.nodes.values()],
         "gateways": list(router.gateways),
     }

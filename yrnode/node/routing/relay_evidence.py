@@ -13,7 +13,6 @@ from yrnode.model.errors import UsageError
 from yrnode.model.limits import Name
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic_check import RelayEvidence
-from yrnode.model.versions import SIXTH_VERSION
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.policy.cluster.operator_requests import get_group_record
@@ -37,7 +36,7 @@ async def build_evidence(
 ) -> RelayEvidence:
     """Compare the updated groups with their past and their replicas. `loaded`: the revisions by their ID."""
     if not recent.is_recorded:
-        return RelayEvidence(snapshot.node_name, {}, f"its relay does not run, or is older than {SIXTH_VERSION}")
+        return RelayEvidence(snapshot.node_name, {}, "its relay does not run")
     # With many replicas, the comparison takes longer than the event loop may pause.
     requests = recent.list_since(-math.inf)
     counts = dict(recent.counts)

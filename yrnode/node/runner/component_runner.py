@@ -118,7 +118,7 @@ class ComponentRunner:
             case ComponentOperation.START:
                 # The event of the start names the instance.
                 self._node_state.record_launch(self.name, create_instance_id(), None, process_table.read_ticks())
-                self._run_in_background("start", partial(self._start, self._select_command(), values))
+                self._run_in_background("start", partial(self._start, self.view.spec, values))
             case ComponentOperation.MARK_READY:
                 self._node_state.reset_checks(self.name)
             case ComponentOperation.STOP:
@@ -131,10 +131,6 @@ class ComponentRunner:
         self._operation.add_done_callback(lambda _: self._node_state.wake.set())
 
     # A running instance
-
-    def _select_command(self) -> ComponentSpec:
-        spec = self.view.spec
-        return spec.select_command(self._node_state.groups[spec.group].record.started_as) if spec.group else spec
 
     async def _start(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
         try:

@@ -18,7 +18,6 @@ from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupState
 from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.state import NodeState
 from yrnode.store.saved_file import SavedFile
 
@@ -102,5 +101,4 @@ def _select_known(times: Mapping[str, float | None]) -> dict[str, float]:
 
 
 def compute_command_digest(spec: ComponentSpec) -> str:
-    """Hash the command without what later versions of yrnode change, so that an upgrade keeps the saved times."""
-    return hashlib.sha256("\0".join(spec.select_command(FIRST_VERSION).argv).encode()).hexdigest()[:12]
+    return hashlib.sha256("\0".join(spec.argv).encode()).hexdigest()[:12]

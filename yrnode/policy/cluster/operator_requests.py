@@ -17,7 +17,6 @@ from yrnode.model.lifecycle import WITH_PROCESS
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.model.versions import FIFTH_VERSION, is_before
 from yrnode.policy.cluster import protocol, writes
 
 ALL_TARGETS = "all"
@@ -99,9 +98,8 @@ def is_abandoned(node: str, snapshot: Snapshot) -> bool:
     """Whether a deployment has ended and left the node stopped, without a daemon that could end the stop."""
     if node == snapshot.node_name or not _has_expired_stop(node, snapshot):
         return False
-    daemon = snapshot.cluster.nodes.get(node) if snapshot.etcd_available and snapshot.cluster_synced else None
-    if daemon and not is_before(daemon.version, FIFTH_VERSION):
-        # It would have ended the stop, so its host still has the lease.
+    if snapshot.etcd_available and snapshot.cluster_synced and node in snapshot.cluster.nodes:
+        # Its daemon would have ended the stop, so its host still has the lease.
         return False
     since = snapshot.expired_stops[node].since
     if absence := snapshot.absent_nodes.get(node):

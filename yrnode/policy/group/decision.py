@@ -36,11 +36,10 @@ from yrnode.model.action import PublishPhase, SaveRecord, WriteRecords
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery
-from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
+from yrnode.model.group import STARTED_AS, GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.lifecycle import FAILURE_RESET_S
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol, replacements
-from yrnode.policy.cluster.versions import find_lowest_version
 from yrnode.policy.cluster.writes import write_records
 from yrnode.policy.components import cache, cached_blocks, component, etcd_nodes, phase, remedy_steps, restart
 from yrnode.policy.group import cache_nodes, coupling, failed_starts, prerequisites, serving
@@ -283,7 +282,7 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> WriteRecord
         nodes=group.nodes,
         replacements=snapshot.revisions.replacements.count,
         started_at=snapshot.to_node_time(snapshot.now).wall,
-        started_as=find_lowest_version(group.nodes, snapshot),
+        started_as=STARTED_AS,
         rollout=replace(group.record.rollout, follows_current=False),
     )
     return write_records(GroupOperation.START, group, group.record.cause, record, snapshot)

@@ -10,7 +10,6 @@ from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, NodeView, Snapshot
-from yrnode.model.versions import THIRD_VERSION, is_before
 from yrnode.policy.cluster import protocol
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_draining_targets, get_group_record, is_stopped
 from yrnode.policy.components import routers
@@ -134,14 +133,10 @@ def applies_without_components(request: ResolvedRequest) -> bool:
 
 
 def validate_drained_stop(request: ResolvedRequest) -> None:
-    """Raise UsageError or RequestRejected unless this stop can wait for unfinished requests."""
-    command = f"stop {request.target} --drain"
+    """Raise UsageError unless this stop can wait for unfinished requests."""
     if request.singles or request.is_local:
+        command = f"stop {request.target} --drain"
         raise UsageError(f"{command}: only for a group, a node or all; drain that first, then stop without the flag")
-    if not request.is_node and is_before(request.snapshot.cluster_version.version, THIRD_VERSION):
-        raise RequestRejected(
-            f"{command}: needs yrnode {THIRD_VERSION} on all nodes; drain a node of the group instead"
-        )
 
 
 def list_groups_to_drain(request: ResolvedRequest) -> list[str]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.model.versions import FIFTH_VERSION, is_before
 
 
 def list_cache_users(snapshot: Snapshot) -> list[str]:
@@ -30,14 +29,10 @@ def list_own_groups_without_breaker(snapshot: Snapshot) -> tuple[str, ...]:
 def list_groups_without_breaker(snapshot: Snapshot) -> list[str]:
     """Return the groups that use the cache without a circuit breaker, on any node that reports."""
     found = set(list_own_groups_without_breaker(snapshot))
-    earlier_nodes = set()
     for name, node in snapshot.cluster.nodes.items():
         if name != snapshot.node_name:
             found.update(node.health.groups_without_breaker)
-            if is_before(node.version, FIFTH_VERSION):
-                earlier_nodes.add(name)
-    layouts = snapshot.group_layouts
-    return [name for name in list_cache_users(snapshot) if name in found or earlier_nodes & layouts[name].node_set]
+    return [name for name in list_cache_users(snapshot) if name in found]
 
 
 def list_own_groups_hiding_failed_loads(snapshot: Snapshot) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from yrnode.model.derived import derive_once
 from yrnode.model.layout import GroupLayout
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components.cached_blocks import list_read_times
-from yrnode.policy.revisions.joined_groups import allows_hash_seeds, get_group_rollout, list_active_groups
+from yrnode.policy.revisions.joined_groups import get_group_rollout, list_active_groups
 
 
 def list_examined_groups(snapshot: Snapshot) -> dict[str, str]:
@@ -50,7 +50,7 @@ def list_weights_warnings(name: str, revision: str, snapshot: Snapshot) -> list[
     if layout is None or not _has_older_blocks(layout, snapshot):
         return []
     cure = "stop the groups of that model, run yrnode restart cache, and start them"
-    if allows_hash_seeds(snapshot) and not layout.has_fixed_seed:
+    if not layout.has_fixed_seed:
         cure = f"run yrnode apply while {name} is stopped, start it, and roll out the other groups"
     problem = f"files of the model of {name} are newer than its cached blocks"
     return [f"{problem}; if the weights changed, a start can lead to wrong responses: {cure}"]

@@ -10,7 +10,6 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import GroupLayout
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import FIFTH_VERSION, SECOND_VERSION, is_before
 from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
 from yrnode.policy.components.cached_blocks import MAX_KINDS, find_collision
 from yrnode.policy.revisions.key_collisions import find_key_collisions, list_block_changes, may_share_keys
@@ -116,24 +115,13 @@ def describe_block_change(name: str, old: GroupLayout | None, revision: str, sna
     if old is None or new is None or not new.block_format or old.block_format == new.block_format:
         return ""
     if not old.block_format:
-        # yrnode 0.1.0 has not recorded what the last group has left in the cache.
+        # A record that 0.1.0 has stored does not list what its group has left in the cache.
         is_first_user = not any(layout.block_format for layout in list_active_groups(snapshot).values())
         may_find_unlisted = is_first_user and new.block_kind.may_share_keys(BlockKind())
         return "its use of the cache" if may_find_unlisted or find_collision(name, revision, snapshot) else ""
-    has_own_keys = lists_left_blocks(snapshot) and not may_share_keys(old, new)
-    if has_own_keys and not find_collision(name, revision, snapshot):
+    if not may_share_keys(old, new) and not find_collision(name, revision, snapshot):
         return ""
     return ", ".join(list_block_changes(old, new))
-
-
-def lists_left_blocks(snapshot: Snapshot) -> bool:
-    """Whether the group records do so. A node with yrnode 0.1.0 drops their lists."""
-    return not is_before(snapshot.cluster_version.version, SECOND_VERSION)
-
-
-def allows_hash_seeds(snapshot: Snapshot) -> bool:
-    """Whether a revision may have them. A node with an earlier yrnode could not read it."""
-    return not is_before(snapshot.cluster_version.version, FIFTH_VERSION)
 
 
 def needs_new_seed(name: str, revision: str, snapshot: Snapshot) -> bool:

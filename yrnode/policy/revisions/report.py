@@ -36,14 +36,13 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
     components = {}
     for name, state in revisions.rollouts.items():
         if view := snapshot.components.get(name):
-            has_earlier_command = view.has_earlier_command and view.state in RUNNING
             if name == ROUTER:
                 view = next((p for p in routers.list_parts(snapshot) if p.state is not ComponentState.READY), view)
             # Not `assigned`, which follows the state only in the next reconcile.
             is_outdated = revisions.installed.get(name) != state.revision
             is_ending = is_outdated or (view.exit_cause is not None and view.state in RUNNING)
             shown = ComponentState.STOPPING if is_ending else view.state
-            components[name] = ComponentRollout(state, shown, should_run(view, snapshot), has_earlier_command)
+            components[name] = ComponentRollout(state, shown, should_run(view, snapshot))
     start_s = {
         name: round(seconds)
         for name, seconds in snapshot.start_times.groups.items()

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import SIXTH_VERSION, is_before
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts
-from yrnode.policy.cluster.versions import find_lowest_version
 from yrnode.policy.revisions.current import find_change_blocker
 from yrnode.policy.revisions.group_revision import plan_rollback
 from yrnode.policy.revisions.joined_groups import get_group_rollout
@@ -22,9 +20,6 @@ def find_rollback_obstacle(group: str, revision: str, snapshot: Snapshot) -> str
         return "another rollout has changed it"
     if not state.may_return:
         return f"{name_revision(revision)} already counts as good"
-    if is_before(find_lowest_version(snapshot.group_layouts[group].nodes, snapshot), SIXTH_VERSION):
-        # It would restart the group with the same revision.
-        return f"one of its nodes runs a yrnode before {SIXTH_VERSION}"
     states = plan_rollback(group, "", snapshot)
     if states is None:
         return f"it is paused, or {name_revision(state.good)} cannot run now"

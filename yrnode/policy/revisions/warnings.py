@@ -8,17 +8,10 @@ from yrnode.model.layout import ROUTER, GroupLayout
 from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import TargetStatus
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import SECOND_VERSION
 from yrnode.policy.components.cached_blocks import find_collision
 from yrnode.policy.revisions.changed_weights import list_weights_warnings
 from yrnode.policy.revisions.group_revision import list_gone_nodes
-from yrnode.policy.revisions.joined_groups import (
-    allows_hash_seeds,
-    describe_block_change,
-    find_shared_keys,
-    lists_left_blocks,
-    needs_new_seed,
-)
+from yrnode.policy.revisions.joined_groups import describe_block_change, find_shared_keys, needs_new_seed
 from yrnode.policy.revisions.key_collisions import may_share_keys
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_order import find_failed_twin
@@ -65,7 +58,7 @@ def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]
         return
     if plan.has_outage and name in snapshot.router_layout.replicas and (remedy := _describe_remedy(name, snapshot)):
         yield f"to avoid the outage, {remedy}"
-        if allows_hash_seeds(snapshot) and not new.has_fixed_seed and needs_new_seed(name, current, snapshot):
+        if not new.has_fixed_seed and needs_new_seed(name, current, snapshot):
             yield "or run yrnode apply again, which chooses a new PYTHONHASHSEED unless bin.vllm names it"
     for other, settings in find_shared_keys(name, snapshot).items():
         yield f"{name} and {other} would share cached blocks although they differ in {', '.join(settings)}"
@@ -90,8 +83,6 @@ def _describe_remedy(name: str, snapshot: Snapshot) -> str:
     new = snapshot.revisions.get_layout(current, name)
     if new is None or not describe_block_change(name, snapshot.group_layouts[name], current, snapshot):
         return ""
-    if not lists_left_blocks(snapshot):
-        return f"first run yrnode {SECOND_VERSION} or later on all nodes"
     if not new.key_name:
         return "set model to the model's directory, and unset VLLM_MODEL_REDIRECT_PATH"
     collision = find_collision(name, current, snapshot)

@@ -22,7 +22,6 @@ from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.remedy import Ladder, Remedy, RequestRoute, Step
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
-from yrnode.model.versions import SECOND_VERSION, is_before
 from yrnode.policy.cluster.operator_requests import get_group_record, is_paused
 from yrnode.policy.components import routers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
@@ -39,7 +38,7 @@ FAILURE = "requests through the router fail"
 TRANSFER_DETAIL = "KV transfer from"
 """In the result of a test request that a decode rank has failed.
 
-It is part of the stored format and must not be reworded: nodes of earlier versions write it and compare it.
+It is part of the stored format and must not be reworded: other nodes write it and compare it, also during an upgrade.
 """
 _START_FAILURES = (Reason.START_FAILED, Reason.START_TIMEOUT)
 
@@ -241,8 +240,6 @@ def _find_obstacle(model: tuple[str, ...], snapshot: Snapshot) -> str:
         return "the router cannot connect to the ranks"
     if not _get_revisions(model, snapshot).items() <= ladder.passed_with.items():
         return "the test has never passed with this revision"
-    if is_before(snapshot.cluster_version.version, SECOND_VERSION):
-        return f"remedies need yrnode {SECOND_VERSION} on all nodes"
     # The clock may have been set back.
     is_recent = ladder.began_at and abs(_get_wall_time(snapshot) - ladder.began_at) < MIN_INTERVAL_S
     return "remedies were tried less than an hour ago" if is_recent and not ladder.steps else ""

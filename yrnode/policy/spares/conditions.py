@@ -11,7 +11,6 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.replacement import REPLACEMENTS, Replacement
 from yrnode.model.revision import get_number, name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import SECOND_VERSION, is_before
 from yrnode.policy.cluster import operator_requests, replacements, writes
 from yrnode.policy.revisions.current import choose_current, find_change_blocker, list_component_rollouts
 
@@ -37,9 +36,6 @@ def find_cluster_obstacle(snapshot: Snapshot) -> str:
     is_current = not revisions.is_provisional and choose_current(snapshot) == revisions.current
     if not is_current or not replacements.is_agreed(snapshot):
         return "this node is still reading a change; retry in a few seconds"
-    for name, node in snapshot.cluster.nodes.items():
-        if is_before(node.version, SECOND_VERSION):
-            return f"{name} runs yrnode {node.version}; upgrade it"
     history = revisions.replacements.history
     if len(history) >= MAX_HISTORY and any(history[0] in each.replacements for each in revisions.rendered.values()):
         return f"{MAX_HISTORY} replacements are in effect; list the current nodes in the file, and roll it out"
@@ -54,8 +50,6 @@ def find_spare_obstacle(spare: str, snapshot: Snapshot, *, ignores_check: bool =
         return "no node is replaced while etcd is unreachable"
     if node is None:
         return "it is absent"
-    if is_before(node.version, SECOND_VERSION):
-        return f"it runs yrnode {node.version}"
     report = node.health.revisions
     if roles := [*list_groups(spare, snapshot), *report.components]:
         return f"it runs {roles[0]} until that is rolled out"

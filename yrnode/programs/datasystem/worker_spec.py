@@ -22,8 +22,7 @@ from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
-from yrnode.model.versions import FOURTH_VERSION
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
@@ -77,7 +76,7 @@ def build_spec(host: Host) -> ComponentSpec:
     launcher_args = ["-t", f"{timeout_s:.0f}", "-d", str(directory), *numa]
     env = proxy_variables.bypass_proxies(cluster, environment.filter_environment(host.caller_env))
     env = environment.prepend_program_dir(env, argv)
-    spec = ComponentSpec(
+    return ComponentSpec(
         WORKER_COMPONENT,
         "worker",
         Tier.CACHE,
@@ -101,11 +100,6 @@ def build_spec(host: Host) -> ComponentSpec:
         url=address,
         clients=_list_client_users(host),
     )
-    if timeout_s == settings.start_timeout:
-        return spec
-    # The saved durations of its starts belong to this command.
-    earlier = EarlierCommand(FOURTH_VERSION, set_launcher_timeout(spec, settings.start_timeout).argv, env)
-    return replace(spec, earlier_commands=(earlier,))
 
 
 def set_launcher_timeout(spec: ComponentSpec, timeout_s: float) -> ComponentSpec:

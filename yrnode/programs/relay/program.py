@@ -18,8 +18,8 @@ from yrnode.config.router import Router
 from yrnode.model.check_params import RelayParams
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
-from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.versions import THIRD_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program
@@ -37,12 +37,12 @@ ALLOCATOR = {"PYTHONMALLOC": "malloc"}
 """Python's own allocator would keep most of the memory of a peak."""
 
 
-def build_command(settings: messages.RelaySettings, without: tuple[str, ...] = ()) -> tuple[str, ...]:
+def build_command(settings: messages.RelaySettings) -> tuple[str, ...]:
     """Build the relay's command line.
 
     Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python.
     """
-    argument = json.dumps({key: value for key, value in asdict(settings).items() if key not in without})
+    argument = json.dumps(asdict(settings))
     return sys.executable, "-s", str(Path(relay.__file__).with_name("__main__.py")), argument
 
 
@@ -86,8 +86,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         account=find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir),
         is_relay=True,
     )
-    earlier = EarlierCommand(FOURTH_VERSION, build_command(settings, without=("awaits_rules", "has_tls")), spec.env)
-    return [replace(spec, earlier_commands=(earlier,))]
+    return [spec]
 
 
 def _build_checks(host: Host, router: Router, params: RelayParams) -> tuple[CheckSpec, ...]:

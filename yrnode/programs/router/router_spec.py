@@ -32,8 +32,7 @@ from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Role
-from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
-from yrnode.model.versions import FOURTH_VERSION
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.process.paths import read_text
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.spec import environment, proxy_variables
@@ -139,8 +138,7 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
     )
     if not _turns_breaker_off(router):
         return spec
-    earlier = EarlierCommand(FOURTH_VERSION, spec.argv, spec.env)
-    return replace(spec, argv=(*spec.argv, f"--{NO_BREAKER_FLAG}"), earlier_commands=(earlier,))
+    return replace(spec, argv=(*spec.argv, f"--{NO_BREAKER_FLAG}"))
 
 
 def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:

@@ -24,8 +24,6 @@ class Host:
     """The environment after `env_from`."""
     nic: str | None = None
     """The node's network interface. None if the cluster file does not name it and no interface has the address."""
-    left_out: tuple[str, ...] = ()
-    """The versions of yrnode whose changes to the command of a rank are left out."""
     copied_datasystem: CopiedDatasystem | None = None
 
     @property

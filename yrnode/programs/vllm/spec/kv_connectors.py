@@ -8,9 +8,7 @@ from yrnode.config.group import Group, Mooncake
 from yrnode.config.layout import get_data_parallel_size
 
 
-def build_transfer_config(
-    group: Group, peer: Group | None, rank: int, default_module: str | None = None
-) -> dict[str, Any] | None:
+def build_transfer_config(group: Group, peer: Group | None, rank: int) -> dict[str, Any] | None:
     """Return the value for the server whose first global rank is `rank`, or None without a connector.
 
     `peer`: the group whose sizes Mooncake gets for the other role, or None if they do not matter.
@@ -22,7 +20,7 @@ def build_transfer_config(
     store = group.kv_connector.ascend_store
     connectors = []
     if mooncake is not None:
-        connectors.append(_build_mooncake(group, peer or group, mooncake, default_module))
+        connectors.append(_build_mooncake(group, peer or group, mooncake))
     if store is not None:
         extra = {"lookup_rpc_port": str(rank), "backend": store.backend, **store.extra}
         connectors.append(_build_connector("AscendStoreConnector", group, extra))
@@ -39,7 +37,7 @@ def _build_connector(name: str, group: Group, extra: dict[str, Any]) -> dict[str
     return {"kv_connector": name, "kv_role": f"kv_{group.role}", "kv_connector_extra_config": extra}
 
 
-def _build_mooncake(group: Group, peer: Group, settings: Mooncake, default_module: str | None) -> dict[str, Any]:
+def _build_mooncake(group: Group, peer: Group, settings: Mooncake) -> dict[str, Any]:
     prefill, decode = (peer, group) if group.role == "consumer" else (group, peer)
     extra = {
         "use_ascend_direct": settings.use_ascend_direct,
@@ -49,8 +47,6 @@ def _build_mooncake(group: Group, peer: Group, settings: Mooncake, default_modul
     }
     config = _build_connector(settings.connector, group, extra)
     config["kv_port"] = str(settings.kv_port)
-    module = default_module if settings.module_path is None else settings.module_path
-    # Version 0.1.0, which has a default, also passes an empty path.
-    if module or default_module:
-        config["kv_connector_module_path"] = module
+    if settings.module_path:
+        config["kv_connector_module_path"] = settings.module_path
     return config

@@ -6,7 +6,6 @@ from ipaddress import IPv4Address
 
 from yrnode.config import hccl
 from yrnode.model.spec import NIC_PLACEHOLDER
-from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.spec.host import Host
 
 LOOPBACK = "lo"
@@ -24,7 +23,7 @@ def build_network_variables(host: Host, group: str) -> dict[str, str]:
     """
     nic = host.nic or NIC_PLACEHOLDER
     # Mooncake announces this address to decode ranks. Without a default route, vLLM's guess is 0.0.0.0.
-    env = {} if SECOND_VERSION in host.left_out else {"VLLM_HOST_IP": host.address}
+    env = {"VLLM_HOST_IP": host.address}
     if IPv4Address(host.address).is_loopback:
         return {**env, GLOO: nic}
     is_known = nic != LOOPBACK or host.cluster.nodes[host.node].nic is not None

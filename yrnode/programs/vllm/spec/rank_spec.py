@@ -14,7 +14,6 @@ from yrnode.config.arguments import format_arguments, merge_rank_args, merge_ran
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.connector_kinds import describe_unknown
 from yrnode.config.fields import to_json
-from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server, is_encoder_group
 from yrnode.config.peers import find_peer
@@ -34,8 +33,7 @@ from yrnode.model.check_params import (
 from yrnode.model.check_result import NOT_TESTED
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
-from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
-from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.model.weights import WeightSource
 from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.programs.base.exit_causes import create_exit_cause
@@ -134,27 +132,11 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         account=find_account(group.user),
         stack_dir=stack_dir,
         hands_off=layout.hands_off(cluster, server.group),
-        earlier_commands=tuple(_build_earlier_commands(host, server, group, program, file_args)),
     )
     if layout.resumes_streams(cluster, server.group) and not rust_frontend.replaces_middleware(cluster, server, env):
         spec = add_resumption(spec, group.model, args, run_dir)
     spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir, args)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
-
-
-def _build_earlier_commands(
-    host: Host, server: Server, group: Group, program: tuple[str, ...], file_args: Mapping[str, Any] | None
-) -> Iterator[EarlierCommand]:
-    """Yield the rank's commands under earlier versions of yrnode.
-
-    While a node of the group runs an earlier yrnode, all its ranks start as that one starts them.
-    """
-    for at, version in enumerate(COMMAND_CHANGES):
-        earlier = replace(host, left_out=COMMAND_CHANGES[at:])
-        args = _merge_arguments(earlier, server, group, file_args)
-        argv = (*program, "serve", group.model, *format_arguments(args))
-        args = _select_effective_args(group, args, file_args)
-        yield EarlierCommand(version, argv, _build_server_environment(earlier, server, group, program, args))
 
 
 def _merge_arguments(host: Host, server: Server, group: Group, file_args: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -181,8 +163,7 @@ def _build_server_environment(
     host: Host, server: Server, group: Group, program: tuple[str, ...], args: Mapping[str, Any]
 ) -> dict[str, str]:
     env = build_environment(host, server, server.name, program)
-    is_left_out = SECOND_VERSION in host.left_out or METRICS_DIR_VARIABLE in group.unset
-    if _has_several_api_servers(server, group, args) and not is_left_out:
+    if _has_several_api_servers(server, group, args) and METRICS_DIR_VARIABLE not in group.unset:
         # vLLM's own temporary directory would remain after each kill.
         env.setdefault(METRICS_DIR_VARIABLE, str(host.get_run_dir(server.name)))
     return env
@@ -232,12 +213,10 @@ def derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]
         # Several nodes on one host use the same port, each on its own loopback address.
         address = host.address if host.address.startswith("127.") else "0.0.0.0"  # noqa: S104  as in the guides
         args |= {"host": address, "port": str(server.port), "enable-server-load-tracking": True}
-    if SECOND_VERSION not in host.left_out:
-        args["enable-mfu-metrics"] = True
+    args["enable-mfu-metrics"] = True
     args |= derive_parallel_arguments(host.cluster, server, group)
-    module_path = FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
     peer = host.cluster.groups.get(find_peer(host.cluster, server.group) or "")
-    transfer = kv_connectors.build_transfer_config(group, peer, server.first_rank, module_path)
+    transfer = kv_connectors.build_transfer_config(group, peer, server.first_rank)
     return args if transfer is None else {**args, "kv-transfer-config": to_json(transfer)}
 
 
