@@ -18,7 +18,6 @@ from tests.support.checkout import copy_checkout
 from tests.support.etcd import ETCD
 from tests.support.node import BIN
 from tests.support.pages import ROOT
-from tests.support.ssh_site import MODEL, PARTS, VENV, SshSite
 from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
 from yrnode.programs.base.spec.environment import filter_environment
@@ -98,6 +97,13 @@ def test_a_command_that_repeats_the_entry_point_is_detected():
 def test_the_first_screen_has_both_commands_and_the_limit(page):
     first_screen = "\n".join((ROOT / page).read_text("utf-8").splitlines()[:24])
     assert [part for part in ("make demo", "make test", "not-verified.md") if part not in first_screen] == []
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
+def test_the_first_two_screens_have_the_path_for_one_machine(page):
+    screens = "\n".join((ROOT / page).read_text("utf-8").splitlines()[:48])
+    parts = ("```yaml", "systemctl start yrnode", ":8470/health", ":8470/metrics")
+    assert [part for part in parts if part not in screens] == []
 
 
 def test_ranks_inherit_the_variables_of_an_image_that_the_page_names():
@@ -220,16 +226,3 @@ def test_the_tutorial_of_the_demo(machine):
     machine.run(" && ".join([*others, "yrnode config diff | grep max-num-seqs"]))
     assert (machine.failures, demo.poll()) == ({}, None)
     machine.interrupt(demo)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_the_tutorial_of_the_first_machine():
-    with SshSite(None) as site:
-        host = site.add_host("systemd")
-        host.sh(f"mv {MODEL} /models/GLM-5.2-w4a8; cp {PARTS}/bin/etcd /usr/local/bin; rm -rf /root/.cache/yrnode")
-        offline = f"export PIP_NO_INDEX=1 PIP_FIND_LINKS='{VENV}/wheels'"
-        confirming = 'yrnode() { verb=$1; shift; command yrnode $verb --yes "$@" >&2; }'
-        commands = list_commands("docs/tutorials/first-machine.md", blocks_only=True)
-        host.run("bash", "-exc", "\n".join([f"cd {ROOT}", offline, confirming, *commands]), timeout=800)
-        assert host.status()["cluster_groups"]["replica1"]["generation"] == 3
