@@ -75,6 +75,9 @@ SCENARIOS = {
         "incidents/test_rank_rows.py::test_a_killed_rank[short]",
         "incidents/test_rank_rows.py::test_a_frozen_rank[short]",
     ),
+    "tutorials/first-machine.md": (
+        "docs/test_docs_first_machine.py::test_the_tutorial_serves_is_scraped_and_recovers",
+    ),
     "tutorials/trial.md": ("deploy/test_trial.py",),
     "security": (
         "node/test_accounts.py",
