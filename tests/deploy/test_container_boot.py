@@ -13,10 +13,11 @@ from yrnode.deploy.containers.container_script import ContainerScript
 from yrnode.deploy.containers.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
 from yrnode.deploy.containers.container_unit import install_unit, is_runtime_disabled
 from yrnode.deploy.containers.runtime import Runtime, format_labels
+from yrnode.model.errors import CommandFailed
 from yrnode.util.shipped import find_shipped
 
 UNIT_COMMANDS = Path(agent.__file__).with_name("container.sh")
-SPEC = ContainerSpec("i:1", "id1")
+SPEC = ContainerSpec("i:1", "id1", number=1)
 LABELS = dict(label.removeprefix("--label=").split("=", 1) for label in format_labels(SPEC))
 RESTART_DAEMON = "docker exec yrnode sh -c kill -USR1 1"
 RESUME = "systemctl start --no-block yrnode.service"
@@ -119,7 +120,18 @@ def test_only_recent_restarts_make_a_new_container_unusable(age, restarts, is_us
         container = json.dumps([{"Config": {"Labels": LABELS}, "State": state}])
         return {"sh": age, "env": restarts, "docker": container}[program]
 
-    assert bool(Runtime(Mock(query=query), "docker").read_containers(()).active) == is_usable
+    assert bool(Runtime(Mock(query=query), "docker").read_containers().active) == is_usable
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"), [("yrnode", "let yrnode 0.6.0 replace it"), ("yrnode-previous", "with docker rename")]
+)
+@pytest.mark.parametrize("spec", [{}, {"yrnode.spec": '{"image": "i:1", "image_id": "id1", "number": 0}'}])
+def test_a_container_without_a_record_of_its_options_is_refused(name, advice, spec):
+    found = {"Config": {"Labels": {"yrnode.image": "i:1", **spec}}, "State": {"Status": "running"}}
+    host = Mock(query=lambda *argv: json.dumps([found] if argv[-1] == name else []))
+    with pytest.raises(CommandFailed, match=f"its container {name} has no record of its options.*{advice}"):
+        Runtime(host, "docker").read_containers()
 
 
 def read_stopped_container(settings, command, devices):
@@ -130,7 +142,7 @@ def read_stopped_container(settings, command, devices):
     }
     host = Mock(query=lambda *argv: json.dumps([found] if argv[-1] == "yrnode" else []))
     host.list_existing.return_value = host.connection.call.return_value = devices
-    return Runtime(host, "docker").read_containers(())
+    return Runtime(host, "docker").read_containers()
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ def test_the_old_container_keeps_its_files_and_does_not_start_after_a_reboot(hos
     revived = carry_out(find(host, IMAGE))
     assert shell.run("cat", "/patch") == "mine"
     host.sh(f"ln -sfn venvs/second /usr/lib/yrnode/venv; rm {DSCLI_LINK}")
-    carry_out(revived, list_return_moves(revived.read_containers()))
+    carry_out(revived, list_return_moves(revived.runtime.read_containers()))
     assert shell.run("sh", "-c", "echo $RELEASE; readlink /usr/lib/yrnode/venv") == "2\nvenvs/first"
     assert host.sh(f"readlink {DSCLI_LINK}") == "copied"
     assert host.sh("podman cp yrnode-previous:/patch /tmp/patch; cat /tmp/patch") == "mine"

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support import images
 from tests.support.images import BROKEN_IMAGE, IMAGE, LIMITS, NEW_IMAGE
-from tests.support.releases import VERSION_0_4_0, build_release
+from tests.support.releases import VERSION_0_6_0, build_release
 from tests.support.ssh_site import VENV, SshSite
 from tests.support.waiting import wait_until
 
@@ -169,13 +169,13 @@ def test_docker_returns_from_a_broken_image_and_from_a_good_one(site):
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
-def test_a_container_of_0_4_0_gets_the_unit(site, runtime):
-    node = ContainerNode(site, runtime, build_release(VERSION_0_4_0) / "yrnode")
-    with_policy = {"yrnode": f"{IMAGE} true {'unless-stopped' if runtime == 'docker' else 'always'}"}
+def test_an_upgraded_container_keeps_its_unit(site, runtime):
+    node = ContainerNode(site, runtime, build_release(VERSION_0_6_0) / "yrnode")
+    unchanged = {"yrnode": f"{IMAGE} true no"}
     processes = node.identify_processes()
-    assert "upgrade yrnode 0.4.0" in site.deploy()
+    assert "upgrade yrnode 0.6.0" in site.deploy()
     assert node.host.show("ActiveState") == "active"
-    assert (node.identify_processes(), node.list_containers()) == (processes, with_policy)
+    assert (node.identify_processes(), node.list_containers()) == (processes, unchanged)
 
     node.host.systemctl("stop", "yrnode")
     assert not node.is_serving()
@@ -183,7 +183,7 @@ def test_a_container_of_0_4_0_gets_the_unit(site, runtime):
     node.wait_until_serving()
     site.reboot("npu1")
     node.wait_until_serving()
-    assert node.list_containers() == with_policy
+    assert node.list_containers() == unchanged
 
     node.deploy_image(NEW_IMAGE)
     site.reboot("npu1")

@@ -18,7 +18,6 @@ from yrnode.deploy.containers.container_state import (
     HostContainers,
     Move,
 )
-from yrnode.deploy.containers.earlier_containers import recover_spec
 from yrnode.deploy.containers.image_environment import format_variables
 from yrnode.deploy.containers.run_options import list_run_options
 from yrnode.deploy.on_host.inspection import parse_for_host
@@ -137,28 +136,6 @@ def test_options_of_the_operator_replace_the_defaults():
     given = normalize_options(["--ipc host", "-v", "/other:/m", "-v/other:/m", "-v=/other:/m", "--network=host"])
     options = list_run_options(replace(OLD.spec, options=given, files=("/m",)), ())
     assert [o for o in options if o.startswith(("--shm", "--vol", "--net"))] == ["--volume=/other:/m", "--net=host"]
-
-
-def test_the_options_of_an_earlier_container_of_docker():
-    mounts = [("/m", "/m", False), ("/state", "/state", True), ("/templates", "/t", False)]
-    container = {
-        "Config": {"Env": ["PATH=/bin", "A=b"], "Labels": {"yrnode.image": "i:1"}, "User": ""},
-        "Mounts": [{"Type": "bind", "Source": a, "Destination": b, "RW": rw} for a, b, rw in mounts],
-        "HostConfig": {
-            "CapAdd": ["SYS_NICE", "SYS_ADMIN"],
-            "IpcMode": "shareable",
-            "Privileged": True,
-            "ShmSize": 16 << 30,
-            "Ulimits": [{"Name": "memlock", "Soft": -1, "Hard": -1}],
-            "Tmpfs": {"/run/yrnode": "exec,mode=711"},
-        },
-    }
-    spec = recover_spec("i:1", container, {"Id": "sha256:id1", "Config": {"Env": ["PATH=/bin"]}}, ["/state"])
-    assert spec.flag_options == ("--cap-add=SYS_ADMIN", "--privileged", "--volume=/templates:/t:ro", "--env=A=b")
-    assert (spec.image_id, spec.files, spec.directories) == ("id1", ("/m",), ("/state",))
-    written = replace(OLD.spec, options=("--privileged=true",))
-    assert not states.fits(FoundContainer(spec), Goal(written))
-    assert states.fits(FoundContainer(spec), Goal(replace(written, flag_options=written.options)))
 
 
 def test_engines_get_the_variables_of_the_image_and_its_entry_point():

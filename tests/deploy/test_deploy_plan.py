@@ -56,7 +56,7 @@ def observe_site(edits, history=({},), **of_each_node):
         ({}, {}, []),
         (EDIT, {"new_files": [Path("/etc/yrnode/cluster.yaml")]}, ["write cluster.yaml"]),
         ({}, {"new_programs": ["etcd", "dscli"]}, ["copy etcd, the datasystem"]),
-        ({}, {"needs_upgrade": True, "version": "0.4.0"}, [f"upgrade yrnode 0.4.0 to {__version__}"]),
+        ({}, {"needs_upgrade": True, "version": "0.6.0"}, [f"upgrade yrnode 0.6.0 to {__version__}"]),
         ({}, STOPPED | {"has_systemd": False}, [INSTALL, "start it in the background"]),
         ({}, STOPPED | {"container": ObservedContainer("i:1")}, [INSTALL, "start it in i:1"]),
         ({}, {"container": NEW_IMAGE}, ["replace it"]),
@@ -92,7 +92,7 @@ def test_the_rounds_of_a_new_image(observed, rounds, has_begun):
 @pytest.mark.parametrize(
     ("edits", "of_c", "problem"),
     [
-        ({}, {"version": "99.0.0"}, f"c: it has yrnode 99.0.0, and this is the older {__version__}"),
+        ({}, {"version": "99.0.0"}, f"c: it has yrnode 99.0.0, and a downgrade to {__version__} is not possible"),
         ({}, {"revision": UsedRevision(1, "other")}, "c: its revision 1 differs from that of a"),
         ({"etcd.client_port": 2479}, {}, "cannot change while the cluster runs"),
     ],

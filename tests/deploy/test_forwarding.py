@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.releases import VERSION_0_4_0, VERSION_0_5_0, build_release
+from tests.support.releases import VERSION_0_6_0, build_release
 from tests.support.terminal import TerminalCommand
 from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
@@ -21,7 +21,7 @@ from yrnode.deploy.remote.file_arguments import COMMANDS_WITH_PATH, SWITCHES, Fi
 from yrnode.model.errors import CommandFailed, UsageError
 
 TEXT = """a b 'c' "d" $(touch x) `id` 中"""
-ENTRY = "yrnode.extras.deploy.forwarding.into_container"
+ENTRY = "yrnode.deploy.remote.into_container"
 REAL = "from yrnode.cli.main import main; sys.exit(main())"
 
 
@@ -161,28 +161,28 @@ def test_a_file_that_the_container_has_stays_beside_its_relative_paths(verb, tmp
     assert (files.argv, files.sent) == ([verb, "--all", f"{tmp_path}/new.yaml"], [])
 
 
-def test_a_stopped_container_and_an_earlier_yrnode(install):
+def test_a_stopped_container_and_a_missing_module(install):
     assert run(install("", "echo not running >&2; exit 125"), "status") == (125, "", "not running\n")
     os.unlink("venv/lib/python3/site-packages")
     assert run(install("print(sys.argv[2])"), "apply", TEXT) == (0, f"{TEXT}\n", "")
 
 
-@pytest.mark.parametrize("release", [VERSION_0_4_0, VERSION_0_5_0])
-def test_the_command_of_an_earlier_release_carries_a_file(install, release):
+def test_the_command_of_the_previous_release_carries_a_file(install):
     command = install("print(open(sys.argv[2]).read())")
     code = (
-        "import pathlib, sys; from yrnode.extras.deploy.host_command import build_host_command as build\n"
+        "import pathlib, sys; from yrnode.deploy.containers.host_command import build_host_command as build\n"
         "sys.stdout.buffer.write(build(*sys.argv[1:4], pathlib.Path(sys.argv[4])))"
     )
     arguments = (Path("runtime").absolute(), "yrnode", sys.executable, Path("venv/bin/yrnode").absolute())
-    command.write_bytes(subprocess.check_output([build_release(release) / "python", "-c", code, *arguments]))
+    command.write_bytes(subprocess.check_output([build_release(VERSION_0_6_0) / "python", "-c", code, *arguments]))
     Path("new.yaml").write_text("new")
     assert run(command, "apply", "new.yaml") == (0, "new\n", "")
 
 
-def test_the_command_carries_a_file_after_a_downgrade(install):
+def test_the_command_carries_a_file_after_a_failed_upgrade(install):
+    """The script is already the new one when the previous version is started again."""
     command = install("print(open(sys.argv[2]).read())")
-    earlier = build_release(VERSION_0_5_0)
+    earlier = build_release(VERSION_0_6_0)
     Path("venv/bin/python").write_text(f'#!/bin/sh\nexec {earlier}/python "$@"')
     os.unlink("venv/lib/python3/site-packages")
     os.symlink(earlier.parent / "source", "venv/lib/python3/site-packages")

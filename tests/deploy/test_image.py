@@ -13,9 +13,8 @@ from tests.support.images import (
     list_containers,
     needs_podman,
 )
-from tests.support.releases import VERSION_0_3_0, VERSION_0_5_0, build_release
+from tests.support.releases import VERSION_0_6_0, build_release
 from tests.support.ssh_site import MODEL
-from yrnode import __version__
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
 ENTRY_POINT = r'ENTRYPOINT ["sh", "-c", "export OF_ENTRY=$RELEASE; exec \"$@\"", "--"]'
@@ -39,16 +38,16 @@ def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
     assert list_containers(host) == {"yrnode": f"{NEW_IMAGE} true always", "yrnode-previous": f"{IMAGE} false no"}
 
 
-def test_a_container_of_0_3_0_keeps_its_options(site):
+def test_a_container_of_the_previous_release_keeps_its_options(site):
     host = add_podman(site.add_host())
     host.sh(f"mkdir /templates; echo chat >/templates/file; cp -r {MODEL} /models/next")
     build_image(host, "entry:1", ENTRY_POINT)
     site.write_file({"router": REMOVED})
     flags = [f"--image={IMAGE}", *(f"--container-option={word}" for word in (*LIMITS, "-v", "/templates:/t:ro"))]
-    site.deploy(*flags, program=build_release(VERSION_0_3_0) / "yrnode")
+    site.deploy(*flags, program=build_release(VERSION_0_6_0) / "yrnode")
     host.sh("podman exec yrnode sh -c 'echo mine >/patch'")
     before = host.pids()
-    assert "upgrade yrnode 0.3.0" in site.deploy(*flags)
+    assert "upgrade yrnode 0.6.0" in site.deploy(*flags)
     assert (host.pids(), host.status()["config"]["images"]) == (before, {"npu1": IMAGE})
 
     first_file = site.read_file()
@@ -64,25 +63,3 @@ def test_a_container_of_0_3_0_keeps_its_options(site):
     host.run("podman", "stop", "yrnode")
     assert site.complete(site.deploy()) == 4
     assert host.sh("podman exec yrnode cat /patch") == "mine"
-
-
-def test_an_interrupted_upgrade_from_0_5_0_restarts_no_rank(site):
-    hosts = [add_podman(site.add_host()) for _ in range(2)]
-    site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
-    site.deploy(program=build_release(VERSION_0_5_0) / "yrnode")
-    before = [host.pids() for host in hosts]
-    assert all(pids[f"rank/on-npu{n + 1}/0"] for n, pids in enumerate(before))
-
-    def check_hosts(*versions):
-        assert [host.pids() for host in hosts] == before
-        assert tuple(host.fetch_status()["version"] for host in hosts) == versions
-        for host in hosts:
-            # Only the host has this file, so its command must carry it into the container.
-            host.write("/root/new.yaml", site.file.read_text())
-            assert "vllm" in host.run("yrnode", "render", "--config", "/root/new.yaml")
-
-    site.deploy(kill_at="npu1: upgraded")
-    check_hosts(__version__, "0.5.0")
-    assert site.complete(site.deploy()) == 4
-    check_hosts(__version__, __version__)
-    assert [list_containers(host) for host in hosts] == [{"yrnode": f"{IMAGE} true always"}] * 2

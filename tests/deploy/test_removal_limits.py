@@ -1,4 +1,4 @@
-"""What `deploy --remove` leaves alone. The hosts have the files of a deployment without a record, and no daemon."""
+"""What `deploy --remove` leaves alone. The hosts have the files of a deployment, and no daemon."""
 
 import json
 import re
@@ -12,14 +12,14 @@ from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, add_podman, needs_podman
 from tests.support.pages import ROOT
 from yrnode.deploy.hosts.own_files import INSTALLATION, list_data_entries
-from yrnode.deploy.hosts.record import HostRecord
+from yrnode.deploy.hosts.record import RECORD_FILE, HostRecord
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.removal.deployment import HostDeployment, find_deployment
 from yrnode.deploy.removal.file_plan import plan_files
 from yrnode.model.errors import CommandFailed
 
 STATE = "/var/lib/yrnode"
-VERSION = "venvs/0.3.0-0123456789ab"
+VERSION = "venvs/0.6.0-0123456789ab"
 TEXT = """cluster: prod
 nodes: {n0: {address: 127.0.0.1}}
 groups: {serve: {ranks: {n0: 1}, model: demo}}
@@ -160,8 +160,15 @@ def test_wrong_options(tmp_path, monkeypatch, words, problem):
     assert problem in done.stderr
 
 
-def write_deployed_files(site, name):
+def write_deployed_files(site, name, runtimes=()):
     host = site.hosts[name]
+    record = HostRecord(
+        text=site.file.read_text(),
+        files=dict.fromkeys(["/etc/yrnode/cluster.yaml", "/usr/bin/yrnode", "/usr/lib/yrnode/venv"]),
+        directories={"/etc/yrnode", STATE},
+        runtimes=runtimes,
+    )
+    host.write(str(RECORD_FILE), record.model_dump_json())
     host.write("/etc/yrnode/cluster.yaml", site.file.read_text())
     host.write(f"/usr/lib/yrnode/{VERSION}/bin/yrnode", "")
     host.write(f"{STATE}/node-name", name)
@@ -222,6 +229,17 @@ def test_only_the_named_cluster_and_node_are_removed(site):
 
 
 @pytest.mark.long
+def test_a_deployment_without_its_record_stays(site):
+    host = site.add_host()
+    site.write_file()
+    write_deployed_files(site, "npu1")
+    host.run("rm", str(RECORD_FILE))
+    before = take_inventory(host)
+    assert f"npu1: {RECORD_FILE} is missing or damaged" in site.deploy("--remove", "--purge", code=1)
+    assert list_changes(host, before) == set()
+
+
+@pytest.mark.long
 def test_an_operator_on_a_node_keeps_the_cluster_file(site):
     host = site.add_host()
     site.write_file()
@@ -238,7 +256,7 @@ def test_kept_containers_go_too(site):
     site.write_file()
     host.run("podman", "create", "--name=yrnode-replaced", "--net=host", IMAGE, "env")
     before = take_inventory(host)
-    write_deployed_files(site, "npu1")
+    write_deployed_files(site, "npu1", runtimes={"podman"})
     host.write_program("/usr/lib/yrnode/in-container", "exec podman exec yrnode")
     for name in ("yrnode", "yrnode-previous"):
         host.run("podman", "create", f"--name={name}", "--net=host", f"--label=yrnode.image={IMAGE}", IMAGE, "env")

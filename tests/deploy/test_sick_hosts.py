@@ -9,6 +9,7 @@ import pytest
 from tests.node.revisions.test_fenced_nodes import RANK, fence, let_return
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
+from yrnode import __version__
 from yrnode.deploy import steps
 from yrnode.deploy.checks.sick_hosts import check_hosts
 from yrnode.deploy.hosts import health
@@ -36,9 +37,9 @@ def fail(*_, **__):
     raise CommandFailed("Input/output error")
 
 
-def create_site(status, /, **of_c):
+def create_site(status, /, version=__version__, **of_c):
     """Hosts a and b serve without findings. `of_c`: the attributes in which the third one differs."""
-    host = SimpleNamespace(run=lambda *_, **__: json.dumps(status))
+    host = SimpleNamespace(run=lambda *_, **__: json.dumps(status | {"version": version}))
     nodes = [
         SimpleNamespace(
             name=name,

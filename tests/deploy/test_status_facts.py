@@ -94,7 +94,8 @@ def test_a_rejected_revision_is_reported_and_only_a_sick_host_is_tolerated(rejec
     site = create_site(status := read_status(two), inspection=inspect(NO_MODEL))
     site = replace(site, report=lines.append, file=SimpleNamespace(path=Path("cluster.yaml"), text=""))
     machine = SimpleNamespace(put=lambda name, _: name)
-    node = SimpleNamespace(status=None, machine=machine, run_yrnode=fail, wait_for_daemon=lambda: status)
+    node = SimpleNamespace(machine=machine, run_yrnode=fail, wait_for_daemon=lambda: status)
+    node.wait_for_status = lambda *_: {"config": {"revision": 1}}
     with outcome:
         steps._apply_on_node(site, node, SimpleNamespace(replaced=1))
     assert lines == ["revision 2 is current", f"  rejected by {rejecting}: no model"]

@@ -9,8 +9,6 @@ from yrnode.model.revision import ImageStage
 
 IMAGE_VARIABLE = "YRNODE_IMAGE"
 IMAGE_ID_VARIABLE = "YRNODE_IMAGE_ID"
-IMAGE_FILE = INSTALL_DIR / "image"
-"""Names the image of a container that yrnode 0.3.0 has created without the variable."""
 NEXT_IMAGE_FILE = INSTALL_DIR / "next-image"
 """Has the IDs of this host's next image and of its old one, while the containers of its replica are replaced."""
 START_COMMAND_FILE = INSTALL_DIR / "start-command"
@@ -19,10 +17,7 @@ START_COMMAND_FILE = INSTALL_DIR / "start-command"
 
 def read_own_image(environ: Mapping[str, str]) -> str:
     """Return its name, or an empty string if this is no container of `yrnode deploy`."""
-    try:
-        return environ.get(IMAGE_VARIABLE) or IMAGE_FILE.read_text(errors="replace").strip()
-    except OSError:
-        return ""
+    return environ.get(IMAGE_VARIABLE, "")
 
 
 def read_image_stage(own_id: str) -> ImageStage:
@@ -33,5 +28,4 @@ def read_image_stage(own_id: str) -> ImageStage:
         return ImageStage.FINAL
     if own_id == final:
         return ImageStage.FINAL
-    # A container of an earlier release may not know its ID.
-    return ImageStage.OLD if own_id in (old, "") else ImageStage.INTERIM
+    return ImageStage.OLD if own_id == old else ImageStage.INTERIM

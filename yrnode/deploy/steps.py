@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -130,34 +130,53 @@ def _start_nodes(hosts: ConnectedHosts, nodes: Sequence[DeployedNode]) -> None:
 
 
 def upgrade_nodes(run: DeployRun) -> None:
+    """Upgrade one daemon at a time, and stop if a node is not healthy.
+
+    While versions differ, `apply` refuses the file that could repair a node. So an upgrade begins only if all nodes
+    are healthy, and an interrupted one is not stopped by the faults that a node has before its turn.
+    """
     hosts = run.hosts
+    waiting = [node for node in hosts.nodes if node.needs_upgrade]
+    if not waiting:
+        return
+    has_begun = len({node.status["version"] for node in hosts.nodes if node.status}) > 1
     # The ranks of a node that has just started need time to load.
     timeout_s = run.timeout_s if _list_members_to_start(run) else min(run.timeout_s, HEALTH_TIMEOUT_S)
 
-    def wait_for_health(moment: str, node: DeployedNode) -> None:
+    def wait_for_health(moment: str, node: DeployedNode, ignored: Collection[str] = ()) -> None:
+        problem = f"not healthy {moment} its upgrade, so the upgrade was stopped"
         node.wait_for_status(
-            lambda status: not list_troubles(status),
+            lambda status: not list_troubles(status, ignored),
             timeout_s,
-            lambda: f"not healthy {moment} its upgrade, so the upgrade was stopped: {list_troubles(node.status)[0]}",
+            lambda: f"{problem}: {list_troubles(node.status, ignored)[0]}",
         )
 
     def upgrade(node: DeployedNode) -> None:
         hosts.report(f"{node.name}: upgrading")
-        wait_for_health("before", node)
+        known_faults = list(node.wait_for_daemon()["unready"]) if has_begun else []
+        wait_for_health("before", node, known_faults)
         node.upgrade()
-        wait_for_health("after", node)
+        wait_for_health("after", node, known_faults)
         node.machine.host.run_setup("prune")
         hosts.report(f"{node.name}: upgraded")
 
-    if waiting := [node for node in hosts.nodes if node.needs_upgrade]:
-        # One of them may have ended the last run.
+    if not has_begun:
+        run_on_all(waiting, partial(wait_for_health, "before"))
+    if not (has_begun and run.plan.replaced):
+        # This version may be what has ended the last run. A changed file may be the repair.
         run_on_all([n for n in hosts.nodes if n.is_running and n not in waiting], partial(wait_for_health, "after"))
     for node in waiting:
         run_on_all([node], upgrade)
 
 
 def _apply_on_node(hosts: ConnectedHosts, node: DeployedNode, plan: Plan) -> None:
-    if node.status and node.status["config"]["revision"] != plan.replaced:
+    # The last upgraded node may not have published its version yet.
+    status = node.wait_for_status(
+        lambda status: len(status["versions"]["nodes"]) <= 1,
+        HEALTH_TIMEOUT_S,
+        lambda: "the nodes still run different versions, so the file was not applied; see yrnode status",
+    )
+    if status["config"]["revision"] != plan.replaced:
         raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
     file = node.machine.put(hosts.file.path.name, hosts.file.text.encode())
     try:

@@ -14,7 +14,6 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode import __version__
 from yrnode.cli import rollout
 from yrnode.cli.status import format_text
-from yrnode.config import own_image
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.action import AcceptRequest, RemoveFence, SaveRollout
 from yrnode.model.cause import Cause, Reason
@@ -196,11 +195,3 @@ def test_a_spare_with_another_image_gets_no_roles():
     two.state.cluster = replace(two.state.cluster, nodes=nodes)
     assert find_unavailability("d", set_images(two, d="serving:2").create_snapshot()) == ""
     assert find_unavailability("d", set_images(two, d="serving:1").create_snapshot()).endswith("run yrnode deploy")
-
-
-def test_the_variable_names_the_image_before_the_file(tmp_path, monkeypatch):
-    monkeypatch.setattr(own_image, "IMAGE_FILE", tmp_path / "image")
-    assert own_image.read_own_image({}) == ""
-    own_image.IMAGE_FILE.write_text("serving:1\n")
-    assert own_image.read_own_image({}) == "serving:1"
-    assert own_image.read_own_image({own_image.IMAGE_VARIABLE: "serving:2"}) == "serving:2"

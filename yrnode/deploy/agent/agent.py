@@ -268,7 +268,7 @@ def start_daemon(argv: list[str], env: dict[str, str], working_dir: str, log: st
             parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
             variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
             is_below_init = f"YRNODE_INIT_PID={parent}".encode() in variables
-            # An init process of an earlier release would start its own version again.
+            # The init process still runs the previous version, and would start that again.
             if is_below_init and parent != 1:
                 os.kill(parent, signal.SIGKILL)
             os.kill(pid, signal.SIGUSR1)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from yrnode.deploy.containers.container_state import ContainerRequest, format_mount, is_below
-from yrnode.deploy.containers.earlier_containers import Json, derive_options
+from yrnode.deploy.containers.derived_options import Json, derive_options
 from yrnode.deploy.containers.run_options import HOST_FILES
 from yrnode.deploy.hosts.lost_variables import is_setting, redact_variable
 from yrnode.model.redaction import Redactor

@@ -130,9 +130,6 @@ class Container:
         found = self.found.active
         return found is not None and str(path) in (*found.spec.files, *states.list_mount_targets(found.spec.options))
 
-    def read_containers(self) -> HostContainers:
-        return self.runtime.read_containers(self.spec.directories)
-
     def can_return(self) -> bool:
         return bool(self.runtime.inspect("container", REPLACED))
 
@@ -166,7 +163,7 @@ class Container:
 
     def reject_exit(self) -> None:
         """Raise CommandFailed if the container has exited since its start."""
-        found = self.runtime.read_container(CURRENT, self.spec.directories)
+        found = self.runtime.read_container(CURRENT)
         if found is None or not found.is_running or found.restarts:
             raise CommandFailed(f"its container exited: {self.runtime.read_last_output(CURRENT)}")
 
@@ -179,7 +176,7 @@ def find_container(host: Shell, request: ContainerRequest, paths: NodePaths) -> 
     # Even a query changes files of a runtime, or may hang.
     is_needed = request.image or host.list_existing(COMMAND_SCRIPT)
     runtimes = [Runtime(host, name) for name in RUNTIMES if is_needed and host.connection.call(agent.which, name)]
-    candidates = [(runtime, runtime.read_containers(paths.directories)) for runtime in runtimes]
+    candidates = [(runtime, runtime.read_containers()) for runtime in runtimes]
     candidates = [(runtime, found) for runtime, found in candidates if found.latest] or candidates
     for runtime, found in candidates:
         if image_id := request.image and runtime.find_image_id(request.image):

@@ -64,12 +64,12 @@ class ContainerScript:
                 policy = runtime.format_policy_change(REPLACED, runtime.restart_policy)
                 return [_RESTORE_LINKS, policy, runtime.format("rename", REPLACED, CURRENT)]
             case Move.USE_PREVIOUS:
-                return runtime.format_rename(PREVIOUS, CURRENT, runtime.restart_policy, self.directories)
+                return runtime.format_rename(PREVIOUS, CURRENT, runtime.restart_policy)
             case Move.CREATE:
                 return [runtime.format("create", *self.create_arguments)]
             case Move.START:
                 return [*self.before_start, runtime.format("start", CURRENT)]
 
     def keep_as_previous(self, name: str) -> list[str]:
-        rename = self.runtime.format_rename(name, PREVIOUS, NO_RESTART, self.directories)
+        rename = self.runtime.format_rename(name, PREVIOUS, NO_RESTART)
         return [*self.runtime.format_removal(PREVIOUS), *rename]

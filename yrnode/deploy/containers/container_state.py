@@ -49,8 +49,6 @@ class ContainerSpec:
     """The paths that yrnode mounts for writing."""
     number: int = 0
     """A sequence number, which is higher than that of all earlier containers of the host."""
-    has_exact_options: bool = True
-    """Whether `options` are as the operator wrote them. False if they were derived from the output of `inspect`."""
     parents: tuple[str, ...] = ()
     """The directories among `files` that are mounted only for the sake of a file in them."""
 
@@ -171,10 +169,7 @@ def fits(found: FoundContainer | None, goal: Goal) -> bool:
     old, new = found.spec, goal.spec
     if (old.image, old.image_id) != (new.image, new.image_id) or _list_unmounted(old, goal):
         return False
-    if old.has_exact_options:
-        return set(old.options) == set(new.options)
-    # A flag may only have another spelling, and an upgrade with the same command must replace nothing.
-    return set(new.options) <= {*old.options, *new.flag_options, *map(format_mount, old.files)}
+    return set(old.options) == set(new.options)
 
 
 def find_fitting(found: HostContainers, goal: Goal) -> FoundContainer | None:

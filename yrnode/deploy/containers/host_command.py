@@ -7,8 +7,8 @@ from pathlib import Path
 
 from yrnode.config.paths import INSTALLED_COMMAND
 
-_MODULE = "yrnode.extras.deploy.forwarding.into_container"
-"""The module that the script imports. It keeps the name of 0.4.0, so that the script also works after a downgrade."""
+_MODULE = "yrnode.deploy.remote.into_container"
+"""The module that the script imports. The script of the previous release must find it in the next one."""
 _CODE = f"import sys; sys.path.append(sys.argv[1]); from {_MODULE} import main; sys.exit(main(*sys.argv[2:]))"
 _SCRIPT = """#!/bin/sh
 case ${{1-}} in
@@ -16,7 +16,6 @@ case ${{1-}} in
 run | demo | init | deploy | certs | import) ;;
 *)
     for packages in {venv}/lib/python*/site-packages; do
-        # After a return to yrnode 0.3.0, the module is missing.
         if [ -f "$packages/{file}" ] && [ -x {python} ]; then
             exec {python} -I -S -B -c {code} "$packages" {runtime} {container} {program} "$@"
         fi

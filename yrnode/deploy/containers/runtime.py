@@ -5,15 +5,21 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic import TypeAdapter
 
 from yrnode.deploy.agent import agent
-from yrnode.deploy.containers.container_state import CURRENT, NAMES, ContainerSpec, FoundContainer, HostContainers
-from yrnode.deploy.containers.earlier_containers import recover_spec
+from yrnode.deploy.containers.container_state import (
+    CURRENT,
+    NAMES,
+    PREVIOUS,
+    ContainerSpec,
+    FoundContainer,
+    HostContainers,
+)
 from yrnode.deploy.containers.run_options import NPU_DEVICES, list_given_devices
 from yrnode.deploy.ssh.connection import get_last_line
 from yrnode.deploy.ssh.shell import UNIT, Shell
@@ -79,9 +85,9 @@ class Runtime:
     def find_image_id(self, image: str) -> str:
         return str(self.inspect("image", image).get("Id", "")).removeprefix("sha256:")
 
-    def read_containers(self, directories: Collection[str]) -> HostContainers:
-        """Inspect the host's current, replaced and previous container. The node writes to `directories`."""
-        current, replaced, previous = (self.read_container(name, directories) for name in NAMES)
+    def read_containers(self) -> HostContainers:
+        """Inspect the host's current, replaced and previous container."""
+        current, replaced, previous = map(self.read_container, NAMES)
         if current and current.is_running and replaced:
             current = replace(current, restarts=self._count_recent_restarts())
         return HostContainers(current, replaced, previous)
@@ -98,7 +104,7 @@ class Runtime:
         by_unit = self.host.query("env", "systemctl", "show", "--property=NRestarts", "--value", UNIT)
         return int(found.get("RestartCount", 0)) + int(by_unit or 0)
 
-    def read_container(self, name: str, directories: Collection[str]) -> FoundContainer | None:
+    def read_container(self, name: str) -> FoundContainer | None:
         if not (found := self.inspect("container", name)):
             return None
         labels = found["Config"].get("Labels") or {}
@@ -107,7 +113,7 @@ class Runtime:
             raise CommandFailed(f"its container {name} was not created by yrnode deploy; to replace it, {removal}")
         if found["State"]["Status"] == "paused":
             raise CommandFailed(f"its container is paused; run {self.name} unpause {name} there")
-        spec = self._read_spec(name, found, directories)
+        spec = self._read_spec(name, found)
         given = list_given_devices(found)
         needed = [*spec.files, *(given or ())]
         existing = self.host.list_existing(*needed)
@@ -121,15 +127,20 @@ class Runtime:
             new_devices=tuple(device for device in present if device not in needed),
         )
 
-    def _read_spec(self, name: str, found: dict[str, Any], directories: Collection[str]) -> ContainerSpec:
-        labels = found["Config"]["Labels"]
-        if _SPEC_LABEL in labels:
-            return _SPEC.validate_json(labels[_SPEC_LABEL])
-        image = self.inspect("image", found["Image"]) or {"Id": found["Image"]}
-        try:
-            return recover_spec(labels[LABEL], found, image, directories)
-        except ValueError as e:
-            raise CommandFailed(f"the options of its container {name} cannot be read: {e}") from None
+    def _read_spec(self, name: str, found: dict[str, Any]) -> ContainerSpec:
+        """Return what the container was created from.
+
+        Raises CommandFailed if that is not recorded, because a new container could then lack an option or a volume.
+        """
+        label = found["Config"]["Labels"].get(_SPEC_LABEL)
+        # A copy that podman has made of such a container has a label without a number.
+        if label and (spec := _SPEC.validate_json(label)).number:
+            return spec
+        if name == PREVIOUS:
+            advice = f"keep it under another name with {self.name} rename, or remove it"
+        else:
+            advice = "let yrnode 0.6.0 replace it first: give its image another tag, and deploy that with 0.6.0"
+        raise CommandFailed(f"its container {name} has no record of its options, as 0.3.0 wrote none; {advice}")
 
     def read_last_output(self, name: str) -> str:
         return get_last_line(
@@ -164,7 +175,7 @@ class Runtime:
         update = self.format("update", f"--restart={policy}", name)
         return f"{update} 2>/dev/null || :" if self.name == "podman" else update
 
-    def format_rename(self, old: str, new: str, policy: str, directories: Collection[str]) -> list[str]:
+    def format_rename(self, old: str, new: str, policy: str) -> list[str]:
         """Return the commands that stop a container, and give it another name and policy. It keeps its files."""
         found = self.inspect("container", old)
         stop = self.format("stop", old)
@@ -174,7 +185,7 @@ class Runtime:
             return [stop, update, rename]
         if (found["HostConfig"]["RestartPolicy"]["Name"] or NO_RESTART) == policy:
             return [stop, rename]
-        copy = self._format_copy(old, new, policy, self._read_spec(old, found, directories))
+        copy = self._format_copy(old, new, policy, self._read_spec(old, found))
         return [stop, f"if {update} 2>/dev/null; then", rename, "else", *copy, self.format("rm", old), "fi"]
 
     def _format_copy(self, old: str, new: str, policy: str, spec: ContainerSpec) -> list[str]:

@@ -19,6 +19,7 @@ from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes, is_absent
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
 from yrnode.deploy.hosts.node import COMMAND, DeployedNode
+from yrnode.deploy.hosts.supported_versions import describe_unsupported
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import shorten_names
@@ -80,6 +81,8 @@ class ConnectedHosts:
                 script = f"{COMMAND} status -o json || :"
                 text = node.machine.host.run("sh", "-c", script, timeout_s=STATUS_TIMEOUT_S)
                 status: StatusJson = json.loads(text)
+                if describe_unsupported(status["version"]):
+                    continue
                 if status["cluster"] == self.cluster.cluster and not status["config"]["blocker"]:
                     return status
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from yrnode.model.cluster import REQUEST_MARK
@@ -41,8 +42,11 @@ def list_fenced_groups(status: StatusJson) -> set[str]:
     return {group for node in nodes for group in status["nodes"][node]["phases"]} - {CACHE_GROUP}
 
 
-def list_troubles(status: StatusJson | None) -> list[str]:
-    """Return the reasons why a node is not healthy. A spare without components is healthy, though never ready."""
+def list_troubles(status: StatusJson | None, ignored: Collection[str] = ()) -> list[str]:
+    """Return the reasons why a node is not healthy. A spare without components is healthy, though never ready.
+
+    `ignored` has keys of `unready` that do not count.
+    """
     if status is None:
         return ["yrnode does not respond"]
     if blocker := status["config"]["blocker"]:
@@ -51,7 +55,7 @@ def list_troubles(status: StatusJson | None) -> list[str]:
         return []
     groups = list_fenced_groups(status)
     waiting = groups | {name for name, component in status["components"].items() if component["group"] in groups}
-    return [reason for name, reason in status["unready"].items() if name not in waiting]
+    return [reason for name, reason in status["unready"].items() if name not in {*waiting, *ignored}]
 
 
 def is_serving(status: StatusJson) -> bool:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
-from yrnode.config.own_image import IMAGE_FILE, START_COMMAND_FILE
+from yrnode.config.own_image import START_COMMAND_FILE
 from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.stale_mounts import describe_stale_mounts
@@ -26,6 +26,7 @@ from yrnode.deploy.hosts.files import PUBLIC, File
 from yrnode.deploy.hosts.health import is_drained_by_deploy
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.node_paths import list_node_paths
+from yrnode.deploy.hosts.supported_versions import describe_unsupported
 from yrnode.deploy.on_host.inspection import (
     Inspection,
     InspectionRequest,
@@ -82,7 +83,7 @@ class DeployedNode:
         self._own = get_node_directories(cluster, self.name)
         self.has_systemd = False
         self.lacks_unit = False
-        """Whether its container runs without the systemd unit, as after a deployment by 0.4.0 or `docker start`."""
+        """Whether its container runs without the systemd unit, as after `docker start`."""
 
     @property
     def is_running(self) -> bool:
@@ -231,7 +232,14 @@ class DeployedNode:
         return (self.machine.shell.query("env", command, "--version") or "").removeprefix("yrnode ")
 
     def read_status(self, query: str = "") -> StatusJson | None:
-        self.status = self.request_daemon(f"GET /status{query}")
+        """Return the daemon's status, or None if it does not respond.
+
+        Raises CommandFailed for an unsupported version, whose status may lack any other key.
+        """
+        status = self.request_daemon(f"GET /status{query}")
+        if status and (problem := describe_unsupported(status["version"])):
+            raise CommandFailed(problem)
+        self.status = status
         return self.status
 
     def request_daemon(self, request: str, body: str = "") -> Any:
@@ -324,7 +332,7 @@ class DeployedNode:
         self._has_new_daemon = True
 
     def return_to_old_container(self) -> None:
-        self.container.carry_out(list_return_moves(self.container.read_containers()), self._own.run_dir)
+        self.container.carry_out(list_return_moves(self.container.runtime.read_containers()), self._own.run_dir)
         self.machine = self.machine.prepare_other(self.container.enter_running())
         self._wait_for_container()
 
@@ -377,8 +385,6 @@ class DeployedNode:
             self._call(agent.write, COMMAND_SCRIPT, 0o755, data=script)
             manager = "systemctl" if self.has_systemd else self.container.runtime.name
             self._call(agent.write, START_COMMAND_FILE, PUBLIC, data=f"{manager} start {CURRENT}".encode())
-            if (found := self.container.found.latest) and not found.spec.number:
-                self._call(agent.write, IMAGE_FILE, PUBLIC, data=found.spec.image.encode())
         self._call(agent.link, COMMAND, COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
         if self.has_systemd and not machine.container:
             self._call(

@@ -9,17 +9,13 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import ClusterFile
-from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_RUN_DIR, INSTALL_DIR, VERSION_LINK
+from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, VERSION_LINK
 from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.containers.container_unit import UNIT_PATHS
-from yrnode.deploy.containers.runtime import RUNTIMES
 from yrnode.deploy.hosts import own_files
-from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
-from yrnode.deploy.hosts.files import SECRET, read_named_files
-from yrnode.deploy.hosts.machine import StagedMachine
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
+from yrnode.deploy.hosts.files import SECRET
 from yrnode.deploy.hosts.node import COMMAND, DeployedNode
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.shell import UNIT, Shell
@@ -31,9 +27,8 @@ RECORD_FILE = Path("/var/lib/yrnode-deploy.json")
 PACKAGE_SETUP = INSTALL_DIR / "setup"
 UNIT_FILE = Path("/usr/lib/systemd/system") / UNIT
 PODMAN_UNIT = "podman-restart.service"
-"""Podman's unit that starts containers at boot. Deployments before 0.5.0 have enabled it."""
+"""Podman's unit that starts containers at boot. A stored record may list it among its `units`."""
 USERS = ("yrnode-etcd", "yrnode-router")
-_USER_COMMENT = "Runs a component of yrnode"
 _UNIT_DIRECTORIES = (DEFAULT_RUN_DIR, Path("/var/lib/yrnode"), Path("/var/log/yrnode"))
 """The directories that systemd creates for yrnode's unit, even if the cluster file names other ones."""
 
@@ -61,7 +56,7 @@ def record_changes(hosts: ConnectedHosts, node: DeployedNode) -> None:
     """
     machine = node.machine
     host = machine.host
-    record = load_record(machine, hosts.file) or HostRecord()
+    record = load_record(host) or HostRecord()
     if not record.files:
         record.package = identify_package(host)
     if not record.text and not host.list_existing(
@@ -96,54 +91,11 @@ def save_record(host: Shell, record: HostRecord) -> None:
     host.connection.call(agent.write, RECORD_FILE, SECRET, data=record.model_dump_json().encode())
 
 
-def load_record(machine: StagedMachine, file: ClusterFile) -> HostRecord | None:
-    """Read the host's record, or return None if no deployment has changed the host."""
+def load_record(host: Shell) -> HostRecord | None:
+    """Read the host's record, or return None if it is missing or damaged."""
     with contextlib.suppress(ValidationError):
-        return HostRecord.model_validate_json(read_file(machine.host, RECORD_FILE))
-    is_deployed = own_files.find_own_paths(machine.connection, [own_files.VERSIONS])
-    return _infer_record(machine, file) if is_deployed else None
-
-
-def _infer_record(machine: StagedMachine, file: ClusterFile) -> HostRecord:
-    """Reconstruct the record of a host that 0.3.0 has deployed, which wrote none.
-
-    What may be the user's is left out.
-    """
-    host = machine.host
-    text = read_file(host, CLUSTER_FILE).decode(errors="replace")
-    cluster = parse_stored_text(text)
-    if cluster is None or machine.name not in cluster.nodes:
-        text = file.text
-        cluster = parse_for_host(text)
-    files = [CLUSTER_FILE, *_find_copies(host, file)]
-    directories = [
-        *list_node_directories(cluster, machine.name),
-        *_UNIT_DIRECTORIES,
-        *(path.parent for path in files),
-    ]
-    script = read_file(host, COMMAND_SCRIPT).decode(errors="replace")
-    record = HostRecord(
-        text=text,
-        files=dict.fromkeys([*files, COMMAND, VERSION_LINK]),
-        directories={directory for directory in directories if "yrnode" in directory.parts},
-        runtimes={runtime for runtime in RUNTIMES if runtime in script},
-        users={user for user in USERS if _USER_COMMENT in (host.query("env", "getent", "passwd", user) or "")},
-    )
-    if not script and host.has_systemd():
-        record.files[UNIT_FILE] = None
-        record.units.add(UNIT)
-    return record
-
-
-def _find_copies(host: Shell, file: ClusterFile) -> list[Path]:
-    """Return the files in /etc/yrnode that the operator's machine has too, or can issue again."""
-    cluster = parse_for_host(file.text)
-    found = [path for path, own in read_named_files(file, cluster).items() if read_file(host, path) == own.content]
-    authority = file.path.absolute().parent / "ca" / CA
-    directory = cluster.etcd.tls.directory if cluster.etcd.tls and not cluster.etcd.external else None
-    if directory and authority.is_file() and read_file(host, directory / CA) == authority.read_bytes():
-        found += (directory / name for name in (CA, CERT, KEY))
-    return [path for path in found if CLUSTER_FILE.parent in path.parents]
+        return HostRecord.model_validate_json(read_file(host, RECORD_FILE))
+    return None
 
 
 def list_node_directories(cluster: Cluster, node: str) -> list[Path]:

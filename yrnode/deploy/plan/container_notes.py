@@ -85,8 +85,6 @@ def _warn_of_new_container(container: Container) -> Iterator[str]:
             yield f"{PREVIOUS} is not compatible: {_format_differences(previous, container)}"
     if old.spec.image != container.spec.image and not container.changes_image:
         yield f"only the image's name differs; with deploy.image: {old.spec.image}, no new container is needed"
-    if not old.spec.has_exact_options:
-        yield "the options of the old container were read from its settings; check that none is missing"
 
 
 def _warn_of_kept_container(container: Container) -> Iterator[str]:
@@ -98,5 +96,3 @@ def _warn_of_kept_container(container: Container) -> Iterator[str]:
             yield f"its container cannot start again without {path}; create that path"
     if found and found.new_devices and not container.moves:
         yield f"its container was created without {', '.join(found.new_devices)}; {_RECREATE}"
-    if found and not container.moves and set(container.spec.flag_options) - set(found.spec.options):
-        yield "a container of yrnode 0.3.0 gets new options only from the cluster file"

@@ -12,6 +12,7 @@ from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_startup_settings
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
+from yrnode.deploy.hosts.supported_versions import describe_unsupported
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy
 from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.deploy.plan.replacement_scope import ReplacementScope, plan_replacement
@@ -137,9 +138,9 @@ def list_pending_targets(status: StatusJson | None) -> list[str]:
 
 def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
     for node in hosts.nodes:
-        if is_before(__version__, node.version):
-            problem = f"it has yrnode {node.version}, and this is the older {__version__}"
-            yield node.name, f"{problem}; deploy with {node.version} or later"
+        if node.version and (problem := describe_unsupported(node.version, is_running=node.is_running)):
+            yield node.name, problem
+    yield from _check_other_nodes(hosts)
     revisions = {node.name: node.revision for node in hosts.nodes if node.revision}
     first: dict[int, str] = {}
     for name, revision in revisions.items():
@@ -149,6 +150,18 @@ def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
                 name,
                 f"its revision {revision.number} differs from that of {other}, so they belong to different clusters",
             )
+
+
+def _check_other_nodes(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
+    """Check the versions of the present nodes that are skipped or not in the file, and so are not upgraded."""
+    deployed = {node.name for node in hosts.nodes}
+    by_version = hosts.status["versions"]["nodes"] if hosts.status else {}
+    for version, names in by_version.items():
+        problem = describe_unsupported(version)
+        if not problem and version != __version__ and _find_replaced_revision(hosts):
+            cause = f"it would keep yrnode {version}, and a changed file is not applied while versions differ"
+            problem = f"{cause}; upgrade it too, stop yrnode there, or power it off"
+        yield from ((name, problem) for name in names if problem and name not in deployed)
 
 
 def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
@@ -185,10 +198,7 @@ def _list_warnings(hosts: ObservedHosts) -> Iterator[str]:
     if bare := [node.name for node in hosts.nodes if not (node.is_running or node.has_systemd or node.container)]:
         yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
     if old := [node.version for node in hosts.nodes if node.version and is_before(node.version, __version__)]:
-        yield (
-            "the upgrade does not restart ranks, but after the last node is upgraded you cannot downgrade to "
-            f"{old[-1]}"
-        )
+        yield f"the upgrade does not restart ranks, but you cannot downgrade to {old[-1]} afterwards"
     yield from hosts.container_warnings
     yield from format_by_node(
         (n.name, line) for n in hosts.nodes if n.is_running for line in _warn_of_running_node(n)

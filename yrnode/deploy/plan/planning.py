@@ -75,7 +75,7 @@ def _observe_container(node: DeployedNode) -> ObservedContainer:
 def _add_effects(hosts: ConnectedHosts, plan: Plan) -> Plan:
     """Add to the plan what each changed key will restart, as `apply --dry-run` on a node reports it.
 
-    Only a daemon can preview that. It rejects new keys until all nodes are upgraded, so an upgrade has no preview.
+    Only a daemon can preview that, and only if all nodes have this version. So an upgrade has no preview.
     """
     ready = [node for node in hosts.select(plan.members) if node.status and not node.status["config"]["blocker"]]
     if not ready or any(node.needs_upgrade for node in hosts.nodes):

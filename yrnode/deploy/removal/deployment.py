@@ -13,6 +13,7 @@ from yrnode.config.layout import NodeDirectories, get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import NAME_FILE, find_interface
 from yrnode.deploy.agent import agent, undo
+from yrnode.deploy.hosts import own_files
 from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE
 from yrnode.deploy.hosts.files import list_named_files
 from yrnode.deploy.hosts.machine import StagedMachine
@@ -57,8 +58,11 @@ def find_deployment(machine: StagedMachine, file: ClusterFile) -> HostDeployment
     address = file.cluster.nodes[name].address
     if not machine.connection.call(agent.has_address, address):
         raise CommandFailed(f"ssh connects to a host without the address {address}; correct nodes.{name}")
-    record = load_record(machine, file)
+    record = load_record(host)
     if record is None:
+        if own_files.find_own_paths(machine.connection, [own_files.VERSIONS]):
+            problem = f"{RECORD_FILE} is missing or damaged, so yrnode's files cannot be told from yours"
+            raise CommandFailed(f"{problem}; restore it, or remove this deployment with yrnode 0.6.0")
         return None
     deployed = parse_stored_text(record.text)
     if deployed is None:

@@ -89,9 +89,6 @@ class HostRemoval:
         return [user for user in sorted(self.deployment.record.users) if self._host.query("id", user)]
 
     def stop(self, timeout_s: float) -> None:
-        if not self._host.list_existing(RECORD_FILE):
-            # It was inferred from files that are about to go.
-            save_record(self._host, self.deployment.record)
         for unit in self._list_units():
             self._host.run("systemctl", "disable", unit)
         stopping.stop_node(self.deployment, timeout_s)

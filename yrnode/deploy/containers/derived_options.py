@@ -1,15 +1,11 @@
-"""Find out from `inspect` what a container was created from: one of yrnode 0.3.0, or of the operator. No I/O."""
+"""Derive from the output of `inspect` the options with which an operator has created a container. No I/O."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from fnmatch import fnmatch
 from typing import Any
 
-from yrnode.config.deploy import normalize_options
-from yrnode.config.paths import INSTALL_DIR
-from yrnode.deploy.containers.container_state import ContainerSpec
 from yrnode.deploy.containers.run_options import CAPABILITIES, DEFAULTS, DEVICES
 
 Json = Mapping[str, Any]
@@ -55,36 +51,6 @@ _USUAL = {
     "--runtime=runc",
     "--log-driver=json-file",
 }
-_RUN_DIR_FLAGS = "exec,mode=711"
-
-
-def recover_spec(name: str, container: Json, image: Json, directories: Collection[str]) -> ContainerSpec:
-    """Reconstruct the spec of a container of yrnode 0.3.0, which has no label with it.
-
-    `name` is that of the image. `container` and `image` are the output of `inspect`. The node writes to
-    `directories`.
-    """
-    # The label of 0.3.0 has only the name of the image, and only podman records the command.
-    command = container["Config"].get("CreateCommand")
-    if command:
-        end = next(at for at, word in enumerate(command) if word.startswith("--entrypoint="))
-        # The operator's options follow yrnode's own, which end with the writable directories.
-        split = command.index(f"--volume={INSTALL_DIR}:{INSTALL_DIR}:rw")
-        own, others = command[:split], normalize_options(command[split:end])
-    else:
-        own = others = derive_options(container, image)
-    files = {word: found[1] for word in own if (found := re.fullmatch(r"--volume=(.+):\1:ro", word))}
-    written = {f"--volume={path}:{path}:rw": path for path in (str(INSTALL_DIR), *directories)}
-    options = tuple(word for word in others if word not in files and word not in written)
-    return ContainerSpec(
-        name,
-        image["Id"].removeprefix("sha256:"),
-        options,
-        flag_options=options,
-        files=tuple(files.values()),
-        directories=tuple(path for word, path in written.items() if word in others),
-        has_exact_options=bool(command),
-    )
 
 
 def derive_options(container: Json, image: Json) -> tuple[str, ...]:
@@ -125,8 +91,7 @@ def _derive_host_options(settings: Json) -> Iterator[str]:
         if not any(fnmatch(device["PathOnHost"], pattern) for pattern in DEVICES):
             yield f"--device={device['PathOnHost']}:{device['PathInContainer']}:{device['CgroupPermissions']}"
     for path, flags in (settings.get("Tmpfs") or {}).items():
-        if flags != _RUN_DIR_FLAGS:
-            yield f"--tmpfs={path}:{flags}".removesuffix(":")
+        yield f"--tmpfs={path}:{flags}".removesuffix(":")
     yield from (f"--sysctl={name}={value}" for name, value in (settings.get("Sysctls") or {}).items())
     log = settings.get("LogConfig") or {}
     if log.get("Type"):

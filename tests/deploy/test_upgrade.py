@@ -1,0 +1,146 @@
+"""`deploy` upgrades running hosts from the previous release, and finishes an upgrade that was interrupted."""
+
+import pytest
+
+from bench.week.client import Client
+from bench.week.record import Outcome
+from tests.support import netns
+from tests.support.cluster_file import REMOVED
+from tests.support.etcd import ETCD
+from tests.support.images import IMAGE, LIMITS, add_podman, list_containers, needs_podman
+from tests.support.releases import FORMAT_2, VERSION_0_6_0, build_release
+from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
+from tests.support.waiting import wait_until
+from yrnode import __version__
+from yrnode.deploy.hosts.supported_versions import PREVIOUS_RELEASE
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+
+
+def deploy_previous_release(site, *words):
+    site.deploy(*words, program=build_release(VERSION_0_6_0) / "yrnode")
+
+
+def list_versions(hosts):
+    return [host.fetch_status()["version"] for host in hosts]
+
+
+def list_other_pids(hosts, group):
+    """Return the PIDs of all components except the ranks of this group."""
+    return [{name: pid for name, pid in host.pids().items() if f"/{group}/" not in name} for host in hosts]
+
+
+def read_generations(host):
+    return {name: group["generation"] for name, group in host.fetch_status()["cluster_groups"].items()}
+
+
+@needs_podman
+def test_three_containers_are_upgraded_under_traffic_while_a_rank_is_killed(site):
+    hosts = [add_podman(site.add_host()) for _ in range(3)]
+    # Streams then overlap, so the killed rank has some.
+    slow = {"model": MODEL, "args": {"fake-token-time": 0.03}}
+    groups = {
+        "mixed": {"ranks": {"npu1": 1, "npu2": 1}, **slow},
+        "other": {"ranks": {"npu3": 1}, **slow},
+    }
+    deploy = {"image": IMAGE, "container_options": list(LIMITS)}
+    site.write_file({"groups": groups, "router.groups": list(groups), "deploy": deploy})
+    deploy_previous_release(site)
+    before = list_other_pids(hosts, "mixed")
+    assert all(pid for pids in before for pid in pids.values())
+    generations = read_generations(hosts[0])
+    ranks = [host.pids()[f"rank/mixed/{number}"] for number, host in enumerate(hosts[:2])]
+
+    with Client(site.desk, f"http://{ADDRESS}:8000", MODEL, waits=True) as client:
+        site.deploy(kill_at="npu1: upgraded")
+        assert list_versions(hosts) == [__version__, PREVIOUS_RELEASE, PREVIOUS_RELEASE]
+        assert hosts[0].pids()["rank/mixed/0"] == ranks[0]
+        for host in hosts:
+            # Only the host has this file, so its command must carry it into the container.
+            host.write("/root/new.yaml", site.file.read_text())
+            assert "vllm" in host.run("yrnode", "render", "--config", "/root/new.yaml")
+
+        hosts[1].run("podman", "exec", "yrnode", "sh", "-c", f"kill -KILL {ranks[1]}")
+        generations["mixed"] += 1
+        wait_until(lambda: all(read_generations(host) == generations for host in hosts), 60)
+        wait_until(lambda: all(host.fetch_status()["ready"] for host in hosts), 120)
+        restarted = [host.pids() for host in hosts]
+        assert restarted[0]["rank/mixed/0"] != ranks[0]
+        assert restarted[1]["rank/mixed/1"] != ranks[1]
+        assert site.complete(site.deploy()) == 4
+
+    print(f"{len(client.requests)} requests")
+    assert {(request.outcome, request.error) for request in client.requests} == {(Outcome.ANSWERED, "")}
+    assert list_versions(hosts) == [__version__] * 3
+    assert list_other_pids(hosts, "mixed") == before
+    assert ([host.pids() for host in hosts], read_generations(hosts[0])) == (restarted, generations)
+    assert [list_containers(host) for host in hosts] == [{"yrnode": f"{IMAGE} true always"}] * 3
+    with site.unchanged():
+        assert "the hosts have this file and this yrnode" in site.deploy()
+        refusal = site.deploy(program=build_release(VERSION_0_6_0) / "yrnode", code=1)
+    assert f"deploy with {__version__} or later" in refusal
+
+
+def interrupt_upgrade(site, count):
+    """Return the hosts, of which only the first one is upgraded. Each has a replica, and there is no router."""
+    hosts = [site.add_host() for _ in range(count)]
+    site.write_file({"router": REMOVED})
+    deploy_previous_release(site, WITH_ETCD)
+    site.deploy(WITH_ETCD, kill_at="npu1: upgraded")
+    assert list_versions(hosts) == [__version__] + [PREVIOUS_RELEASE] * (count - 1)
+    return hosts
+
+
+def test_an_edited_file_with_a_new_host_repairs_an_interrupted_upgrade(site):
+    first, second = interrupt_upgrade(site, 2)
+    before = first.pids()
+    second.sh(f"mv {MODEL} /models/moved")
+    second.run("kill", "-KILL", str(second.pids()["rank/on-npu2/0"]))
+    wait_until(lambda: not second.fetch_status()["ready"])
+    site.change({"groups.on-npu2.model": "/models/moved"})
+    refused = site.operate("apply", "--yes", "--node=npu1", code=2)
+    assert PREVIOUS_RELEASE in refused.stderr
+
+    third = site.add_host()
+    site.change({"nodes.npu3.address": netns.address(2), "groups.on-npu3": {"ranks": {"npu3": 1}, "model": MODEL}})
+    assert site.complete(site.deploy(WITH_ETCD)) == 4
+    assert list_versions([first, second, third]) == [__version__] * 3
+    assert all(host.fetch_status()["ready"] for host in (first, second, third))
+    assert first.pids() == before
+
+
+def test_an_interrupted_upgrade_ends_without_an_unreachable_host(site):
+    *others, last = interrupt_upgrade(site, 3)
+    before = [host.pids() for host in others]
+    site.change({"nodes.npu1.ssh": "npu1"})
+    site.power_off("npu3", orderly=False)
+    wait_until(lambda: others[0].fetch_status()["nodes"]["npu3"]["state"] == "absent", 60)
+    assert "run: yrnode fence npu3 --confirm-off" in site.deploy(WITH_ETCD, code=1)
+    others[0].run("yrnode", "fence", "npu3", "--confirm-off")
+    assert "skipped: npu3" in site.deploy(WITH_ETCD)
+    assert list_versions(others) == [__version__] * 2
+    assert others[0].fetch_status()["config"]["revision"] == 2
+
+    site.boot("npu3")
+    last.sh("setsid yrnode run --init </dev/null >/var/log/old.log 2>&1 &")
+    wait_until(lambda: last.status().get("version") == PREVIOUS_RELEASE, 60)
+    assert "npu3: upgraded" in site.deploy(WITH_ETCD)
+    assert last.fetch_status()["ready"]
+    assert [host.pids() for host in others] == before
+
+
+def test_an_older_release_is_refused_until_it_is_stopped(site):
+    host = site.add_host()
+    site.write_file({"router": REMOVED, "etcd": {"nodes": ["npu1"]}, "bin": {"etcd": str(ETCD)}})
+    host.write("/etc/yrnode/cluster.yaml", site.file.read_text())
+    host.run("ln", "-s", str(build_release(FORMAT_2) / "yrnode"), "/usr/bin/yrnode")
+    host.sh("setsid yrnode run </dev/null >/var/log/old.log 2>&1 &")
+    wait_until(lambda: host.status().get("ready"), 120)
+    with site.unchanged():
+        refusal = site.deploy(code=1)
+    assert "npu1: it runs yrnode 0.1.0" in refusal
+    assert f"deploy with {PREVIOUS_RELEASE} first, or stop yrnode on all hosts" in refusal
+
+    host.sh("kill $(cat /var/lib/yrnode/yrnode.lock); flock -w 120 /var/lib/yrnode/yrnode.lock true")
+    assert site.complete(site.deploy()) == 4
+    assert list_versions([host]) == [__version__]
