@@ -14,7 +14,9 @@ from tests.support.etcd import encoded, post
 from tests.support.node import RunningNode
 from tests.support.pages import ROOT
 from tests.support.ports import allocate_ports
-from tests.support.releases import FORMAT_1, build_release
+from tests.support.rank_client import wait_for_first_rounds
+from tests.support.releases import FORMAT_1, VERSION_0_6_0, build_release
+from tests.support.revisions import change_file
 
 DATA = ROOT / "tests/compat/migration/data"
 CLUSTER = "saved"
@@ -27,7 +29,15 @@ def build_fake_command(commit):
 
 def build_cluster_file(commit):
     file = node_file(1, cache=True, cluster=CLUSTER, bin={"vllm": build_fake_command(commit)})
-    return file.changed({"groups.spare": fake_group({"n0": 1}, allocate_ports(1), devices={"n0": [7]})})
+    file = file.changed({"groups.spare": fake_group({"n0": 1}, allocate_ports(1), devices={"n0": [7]})})
+    if commit != VERSION_0_6_0:
+        return file
+    port = allocate_ports(2)
+    # `router.group` and `checks.worker.key` are names of format 1, which only a stored revision may still have.
+    router = {"node": "n0", "kind": "vllm-router", "group": "serve", "port": port}
+    checks = {"worker.key": {"period": "7s"}, "rank.answers": {"period": "1s"}}
+    further = {"router.args.prometheus-port": port + 1, "groups.serve.args.fake-faults": "."}
+    return file.changed({"router": router, "checks": checks, **further})
 
 
 class EarlierNode(RunningNode):
@@ -48,7 +58,11 @@ class EarlierNode(RunningNode):
         """`serve` has restarted and is paused, and `spare` is stopped."""
         self.start()
         self.wait_ready(180)
-        self.require("restart", "serve", "--yes")
+        if self.commit == VERSION_0_6_0:
+            self._add_relay()
+            self._spoil_answers()
+        else:
+            self.require("restart", "serve", "--yes")
         self.wait("the restart", lambda: self.component("rank/serve/0").get("generation") == 2, 120)
         self.wait_ready(180)
         times = self.home / ("starts.json" if self.commit == FORMAT_1 else "start-times.json")
@@ -56,6 +70,18 @@ class EarlierNode(RunningNode):
         self.require("stop", "spare", "--yes")
         self.wait("the stop", lambda: self.component("rank/spare/0").get("state") == "stopped", 120)
         self.require("pause", "serve", "--yes", "--why" if self.commit == FORMAT_1 else "--reason", PAUSE_REASON)
+
+    def _add_relay(self):
+        """The second revision has an open entry, and a value that the first reading takes as a text."""
+        change_file(self, {"router.relay": True, "groups.spare.args.enable-chunked-prefill": "no"})
+        self.require("apply", "--yes")
+        self.require("rollout", "router", "--yes")
+        self.wait_ready(180)
+
+    def _spoil_answers(self):
+        """`serve` restarts for a reason that is stored beside a substitute."""
+        wait_for_first_rounds(self, "rank/serve/0")
+        (self.home / "rank-serve-0/0.engine").write_text("garbage")
 
     def read_etcd(self):
         """The cluster's keys without a lease, by the part after the cluster's name."""
