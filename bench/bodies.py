@@ -31,12 +31,13 @@ from bench.relay import announce_rank, build_earlier_command, is_listening, read
 from tests.support.certs import make_certs
 from tests.support.ports import allocate_ports
 from tests.support.relay import accepts_connections, build_command, create_settings
-from tests.support.releases import VERSION_0_4_0
 from tests.support.waiting import until
 from yrnode.config.certificates import read_relay_certificate
 from yrnode.injected.middleware import marks
 from yrnode.relay.client import parse_body
 
+EARLIER_COMMIT = "b66a8e4d"
+"""Release 0.4.0, whose relay is the baseline."""
 SIZES = (200_000, 600_000, 2_000_000)
 COMPARED_SIZE = 600_000
 CLIENTS = 4
@@ -195,11 +196,11 @@ async def compare_speed(vllm_router: str, nginx: str) -> bool:
     async with open_bench() as bench:
         proxies = {
             "relay": await bench.start_relay(),
-            "relay of 0.4.0": await bench.start_relay(VERSION_0_4_0),
+            "relay of 0.4.0": await bench.start_relay(EARLIER_COMMIT),
             "vllm-router": await bench.start_vllm_router(vllm_router),
             "vllm-router, round_robin": await bench.start_vllm_router(vllm_router, "--policy=round_robin"),
             "relay, TLS": await bench.start_relay(has_tls=True),
-            "relay of 0.4.0, TLS": await bench.start_relay(VERSION_0_4_0, has_tls=True),
+            "relay of 0.4.0, TLS": await bench.start_relay(EARLIER_COMMIT, has_tls=True),
             "nginx, TLS": await bench.start_nginx(nginx),
         }
         costs = {size: await measure_cpu_ms(bench, proxies, size) | measure_steps_ms(size) for size in SIZES}

@@ -26,8 +26,8 @@ from aiohttp import web
 from bench.marks_cost import measure_marks
 from tests.support.ascend import PROXY
 from tests.support.ports import allocate_ports
-from tests.support.relay import build_command, create_settings
-from tests.support.releases import VERSION_0_3_0, build_release
+from tests.support.relay import build_command, create_settings, create_state
+from tests.support.releases import build_release
 from tests.support.waiting import until
 from yrnode.injected.middleware import marks
 from yrnode.programs.relay.program import ALLOCATOR
@@ -42,6 +42,7 @@ REST_S = 8.0
 MAX_CPU_RATIO = 1.5
 MAX_SHARE_OF_MARKS = 0.1
 EARLIER = "relay of 0.3.0"
+EARLIER_COMMIT = "2ac813c2"
 PROMPT = "word " * 800
 _CHUNK = (
     b'data: {"id":"chatcmpl-8c1f0a2b","object":"chat.completion.chunk","created":1790000000,"model":"demo","choices":'
@@ -136,7 +137,7 @@ async def is_listening(port: int) -> bool:
     return False
 
 
-def build_earlier_command(settings: RelaySettings, commit: str = VERSION_0_3_0) -> list[str]:
+def build_earlier_command(settings: RelaySettings, commit: str) -> list[str]:
     """Return the command of a release's relay. It leaves out the settings at their default, which 0.3.0 lacks."""
     programs = build_release(commit)
     defaults = {field.name: field.default for field in fields(settings)}
@@ -148,7 +149,7 @@ def build_earlier_command(settings: RelaySettings, commit: str = VERSION_0_3_0) 
 
 async def announce_rank(settings: RelaySettings, url: str, **further: object) -> None:
     """Send what the daemon sends with `router.kind: relay`."""
-    state = {"departures": {}, "groups": ["serve"], "is_complete": True, "has_substitute": False, "refused": []}
+    state = create_state(groups=["serve"], is_complete=True)
     routes = {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [{"url": url, "group": "serve"}]}
     await exchange_state(settings.list_sockets()[0], state | routes | further)
 
@@ -184,7 +185,7 @@ async def measure_programs(vllm_router: str, lab: Path, directory: str) -> dict[
             f"--port={rank + 3}",
             *servers,
         ],
-        EARLIER: build_earlier_command(create_settings(url, directory, port=rank + 4)),
+        EARLIER: build_earlier_command(create_settings(url, directory, port=rank + 4), EARLIER_COMMIT),
     }
     costs = {}
     print("| through | streams | chunks/s | CPU, µs a chunk | delay, median ms | 99 % | MB before, during, after |")

@@ -27,12 +27,13 @@ from bench.agent_bodies import build_body
 from bench.bodies import PATH, answer_as_rank, report_ratio, vary_bodies
 from bench.relay import Streams, build_earlier_command, run_program
 from tests.support.access_log import read_access_log
-from tests.support.relay import accepts_connections, build_command, create_settings
-from tests.support.releases import VERSION_0_5_0
+from tests.support.relay import accepts_connections, build_command, create_settings, create_state
 from tests.support.waiting import until
 from yrnode.programs.router.relay_health import exchange_state
 from yrnode.relay.protocol.messages import RelaySettings
 
+EARLIER_COMMIT = "75924cd1"
+"""Release 0.5.0, whose relay is the baseline."""
 ROUNDS = 7
 MAX_CPU_RATIO = 1.15
 STREAMS = 100
@@ -67,8 +68,9 @@ def build_state(rank_url: str, log_dir: Path, *, is_earlier: bool) -> dict[str, 
     keys = {"models": ["demo"], "keys": [KEY], "next_keys": [KEY], "generation": "1"}
     access = {"is_guarded": True, "groups": {"serve": keys}, "has_outdated_router": False, "health_path": "/health"}
     access |= {"further_paths": [], "node_secrets": [], "node_addresses": [], "gateways": ["127.0.0.1"]}
+    access |= {"prefill_groups": {}, "test_sources": []}
     backend = {"url": rank_url, "group": "serve", "rank": "rank/serve/0", "capacity": 128, "max_load": 160}
-    state = {"departures": {}, "groups": ["serve"], "is_complete": True, "has_substitute": False, "refused": []}
+    state = create_state(groups=["serve"], is_complete=True)
     state |= {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [backend], "access": access}
     if is_earlier:
         return state
@@ -99,7 +101,7 @@ async def run_relay(rank_url: str, *, is_earlier: bool = False) -> AsyncIterator
     with tempfile.TemporaryDirectory() as directory:
         settings = create_settings("", directory, awaits_rules=True)
         state = build_state(rank_url, Path(directory), is_earlier=is_earlier)
-        argv = build_earlier_command(settings, VERSION_0_5_0) if is_earlier else build_command(settings)
+        argv = build_earlier_command(settings, EARLIER_COMMIT) if is_earlier else build_command(settings)
         with run_program(argv) as process:
             await until(partial(accepts_connections, settings.list_sockets()[0]))
             daemon = asyncio.create_task(play_daemon())

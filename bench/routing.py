@@ -26,10 +26,11 @@ from bench.relay import build_earlier_command, run_program
 from bench.routing_model import AgentTurn, RoutingScenario, simulate_agents
 from tests.support.ports import allocate_ports
 from tests.support.relay import RunningRelay, accepts_connections, build_command, create_settings, open_client
-from tests.support.releases import VERSION_0_4_0
 from tests.support.waiting import until
 from yrnode.programs.vllm.spec.capacity import add_own_queue
 
+EARLIER_COMMIT = "b66a8e4d"
+"""Release 0.4.0, whose relay is the baseline."""
 RELAY = "relay"
 EARLIER = "relay of 0.4.0"
 POLICIES = ("cache_aware", "consistent_hash", "sticky_least_loaded", "power_of_two", "round_robin", "random")
@@ -114,7 +115,7 @@ class HttpCarrier:
 async def run_relay(name: str, urls: Sequence[str], capacity: int, http: aiohttp.ClientSession) -> AsyncIterator[str]:
     with tempfile.TemporaryDirectory() as directory:
         settings = create_settings("", directory, processes=PROCESSES)
-        argv = build_command(settings) if name == RELAY else build_earlier_command(settings, VERSION_0_4_0)
+        argv = build_command(settings) if name == RELAY else build_earlier_command(settings, EARLIER_COMMIT)
         with run_program(argv) as process:
             await until(lambda: all(map(accepts_connections, settings.list_sockets())))
             relay = RunningRelay(settings, process, http)

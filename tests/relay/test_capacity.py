@@ -77,7 +77,7 @@ def test_no_request_queues_before_all_ranks_are_full(rule, capacities):
 
 
 @pytest.mark.parametrize(("size", "requests"), [(SHORT, 24), (LONG, 112)])
-@pytest.mark.parametrize("properties", [{}, {"capacity": 256}], ids=["an earlier daemon", "a large capacity"])
+@pytest.mark.parametrize("properties", [{}, {"capacity": 256}], ids=["no capacity", "a large capacity"])
 def test_one_beginning_spreads_over_idle_ranks(properties, size, requests):
     balancer = create_balancer(**properties)
     with ExitStack() as attempts:

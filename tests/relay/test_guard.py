@@ -58,7 +58,9 @@ def create_rules(groups=None, **changes):
         "health_path": "/up",
         "further_paths": [],
         "node_secrets": ["node-secret"],
-        "node_addresses": [],
+        "prefill_groups": {},
+        "test_sources": [],
+        "gateways": [],
     } | changes
 
 
@@ -159,13 +161,14 @@ def test_a_name_in_a_path_is_no_detour(path):
 
 
 async def test_only_a_node_administers_the_router(entry):
-    await entry.publish(node_secrets=[], node_addresses=["10.0.0.1"])
+    await entry.publish(node_secrets=[])
     assert await entry.send("/remove_worker", {NODE_HEADER: "node-secret"}) == 200
     assert NODE_HEADER not in entry.received.pop().headers
     assert await entry.send("/remove_worker", {**bearer("old"), "X-Forwarded-For": "10.0.0.1"}) == 403
-    await entry.publish(node_secrets=["later"], node_addresses=["127.0.0.1"])
+    await entry.publish(node_secrets=["later"])
     assert await entry.send("/remove_worker", {NODE_HEADER: "node-secret"}) == 401
-    assert await entry.send("/remove_worker", bearer("old")) == 200
+    assert await entry.send("/remove_worker", bearer("old")) == 403
+    assert await entry.send("/remove_worker", {NODE_HEADER: "later"}) == 200
 
 
 async def test_an_open_entry_refuses_nothing_and_adds_no_key(entry):

@@ -10,7 +10,7 @@ from aiohttp import web
 from tests.relay.test_relay import WHOLE, count_up, format_event
 from tests.relay.test_retries import relay_before_ranks
 from tests.support.relay import relay_before
-from tests.support.releases import VERSION_0_5_0
+from tests.support.releases import LAST_RELEASE
 from tests.support.stage_ranks import running_ranks
 from yrnode.injected.middleware import marks, sent_streams, switch
 from yrnode.injected.middleware.exchange import Exchange
@@ -93,7 +93,7 @@ async def losing_first_response(url):
     [
         ({}, False, ["undelivered", "completed"]),
         ({}, True, ["idle_timeout"]),
-        ({"blue": VERSION_0_5_0}, False, ["idle_timeout"]),
+        ({"blue": LAST_RELEASE}, False, ["undelivered", "completed"]),
     ],
 )
 async def test_the_middleware_distinguishes_a_lost_response_from_a_queue(tmp_path, releases, is_queued, outcomes):

@@ -11,7 +11,7 @@ import pytest
 from tests.node.revisions.test_relayed_stages import PROXY, STAGES
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.programs.checks.conftest import Clock, create_context
-from tests.support.releases import VERSION_0_5_0
+from tests.support.releases import LAST_RELEASE
 from tests.support.stage_ranks import running_ranks
 from tests.support.waiting import until
 from yrnode.model.check_result import fail, ok
@@ -39,7 +39,7 @@ class OneProbe(ProbingCheck):
 
 @pytest.fixture
 async def pair(request, tmp_path, monkeypatch):
-    """Its optional parameter names the groups that 0.5.0 has started."""
+    """Its optional parameter names the groups that the last release has started."""
 
     def evaluate(status, body, **_):
         """The answers of these ranks are no complete completions."""
@@ -57,7 +57,7 @@ async def pair(request, tmp_path, monkeypatch):
         return canary
 
     monkeypatch.setattr(completion, "evaluate_completion", evaluate)
-    releases = dict.fromkeys(getattr(request, "param", ()), VERSION_0_5_0)
+    releases = dict.fromkeys(getattr(request, "param", ()), LAST_RELEASE)
     async with running_ranks(tmp_path, "p", "d", releases=releases) as ranks, aiohttp.ClientSession() as http:
         prefill, decode = ranks
         servers = StagePair(

@@ -6,6 +6,7 @@ from email.utils import formatdate
 
 import pytest
 
+from tests.support.relay import create_state
 from yrnode.relay.backoff import RequestBackoff, parse_retry_after
 from yrnode.relay.failure_cause import AttemptFailure, ClusterHealth, FailureCause, find_failure_cause
 from yrnode.relay.protocol.outcome import AttemptOutcome, classify_error, is_retriable
@@ -202,7 +203,7 @@ def test_retry_after_as_a_date():
 def test_the_outage_of_one_model_does_not_explain_the_errors_of_another(model, has_fault, health):
     updates = StateUpdates()
     models = {"blue": ["a"], "green": ["b"]}
-    updates.update({"groups": ["blue"], "models": models, "is_complete": False, "has_fault": has_fault})
+    updates.update(create_state(groups=["blue"], models=models, faulty_groups=["blue"] if has_fault else []))
     assert (updates.get_health(model).name, updates.lacks_replica(model)) == (health, model == "b")
 
 

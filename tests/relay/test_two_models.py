@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 
 from tests.support.cluster_file import free_everywhere
-from tests.support.relay import create_settings, open_client, read_stream, relay_before
+from tests.support.relay import create_settings, create_state, open_client, read_stream, relay_before
 from tests.support.relayed_node import STAGES, build_fake_stage, relayed
 from tests.support.revisions import apply_changes, run_command
 from tests.support.stage_ranks import running_ranks
@@ -63,11 +63,10 @@ def test_a_conversation_with_the_ordinary_model_keeps_its_rank(balancer):
         assert balancer.choose(demand, Access()) == first
 
 
-@pytest.mark.parametrize(("known", "expected"), [({"faulty_groups": ["p", "d"]}, "SERVING"), ({}, "IMPAIRED")])
-def test_the_fault_of_another_model_explains_no_error(known, expected):
+@pytest.mark.parametrize(("faulty", "expected"), [(["p", "d"], "SERVING"), (["p", "d", "s"], "IMPAIRED")])
+def test_the_fault_of_another_model_explains_no_error(faulty, expected):
     updates = StateUpdates()
-    state = {"groups": ["p", "d", "s"], "is_complete": False, "has_fault": True, "has_substitute": False}
-    updates.update(ROUTES | state | known)
+    updates.update(create_state(groups=["p", "d", "s"], faulty_groups=faulty, **ROUTES))
     assert updates.get_health("m") is ClusterHealth.IMPAIRED
     assert updates.get_health("small") is ClusterHealth[expected]
 
@@ -91,7 +90,7 @@ async def test_the_held_requests_of_one_model_leave_room_for_the_other(tmp_path,
         stages = [{"url": rank.url, "group": group} for rank, group in zip(ranks, "pd", strict=True) if "m" in models]
         ordinary = [{"url": relay.upstream_url, "group": "s"}] if "small" in models else []
         groups = [backend["group"] for backend in stages + ordinary]
-        await relay.publish(backends=ordinary, stage_backends=stages, groups=groups, has_fault=False, **ROUTES)
+        await relay.publish(backends=ordinary, stage_backends=stages, groups=groups, **ROUTES)
 
     async def count_waiting():
         return (await relay.read_counts()).waiting

@@ -35,7 +35,7 @@ def build_cluster_file(commit):
     port = allocate_ports(2)
     # `router.group` and `checks.worker.key` are names of format 1, which only a stored revision may still have.
     router = {"node": "n0", "kind": "vllm-router", "group": "serve", "port": port}
-    checks = {"worker.key": {"period": "7s"}, "rank.answers": {"period": "1s"}}
+    checks = {"worker.key": {"period": "7s"}, "rank.answers": {"period": "1s", "mode": "act"}}
     further = {"router.args.prometheus-port": port + 1, "groups.serve.args.fake-faults": "."}
     return file.changed({"router": router, "checks": checks, **further})
 

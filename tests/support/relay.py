@@ -32,6 +32,14 @@ def create_settings(router_url: str, run_dir: str, **changes: object) -> message
     return messages.RelaySettings(router_url=router_url, run_dir=run_dir, **values)
 
 
+def create_state(**changes: object) -> dict:
+    """Return a daemon's state with the keys that it always sends. Nothing serves."""
+    lists = ("groups", "faulty_groups", "lacking_stage", "refused", "avoided", "watched")
+    state = {key: [] for key in lists} | {"departures": {}, "versions": {}}
+    state |= dict.fromkeys(("is_complete", "has_drain", "has_prefill", "has_substitute"), False)
+    return state | {"access": None, "access_log": {"directory": "", "max_bytes": 0}, "certificate": ""} | changes
+
+
 def build_command(settings: messages.RelaySettings) -> list[str]:
     return ["env", *map("=".join, program.ALLOCATOR.items()), *program.build_command(settings)]
 
@@ -99,18 +107,9 @@ class RunningRelay:
     http: aiohttp.ClientSession
     upstream_url: str = ""
     log: Path | None = None
-    state: dict = field(
-        default_factory=lambda: {
-            "departures": {},
-            "groups": [],
-            "is_complete": False,
-            "has_substitute": False,
-            "refused": [],
-        }
-    )
-
+    state: dict = field(default_factory=create_state)
     records: list = field(default_factory=list)
-    """Those of all reports so far. A relay sends them only while the state has `versions`."""
+    """Those of all reports so far."""
 
     @property
     def url(self):
@@ -123,7 +122,7 @@ class RunningRelay:
         """Do what the daemon does. Return the reports."""
         self.state |= changes
         reports = [await exchange_state(path, self.state) for path in self.settings.list_sockets()]
-        samples = (sample for report in reports for sample in report.get("samples", ()))
+        samples = (sample for report in reports for sample in report["samples"])
         self.records += [load_record(RequestRecord, record) for sample in samples for record in sample["records"]]
         return reports
 

@@ -261,8 +261,8 @@ async def running_ranks(directory, *groups, releases=None):
     """`releases`: by group, the commit of an earlier yrnode that has started its rank."""
     sources = dict.fromkeys(groups, rank_package)
     for group, commit in (releases or {}).items():
-        folder = build_release(commit).parent / "source/yrnode/relay/rank"
-        sources[group] = SimpleNamespace(__name__="yrnode.relay.rank", __path__=[folder])
+        folder = build_release(commit).parent / "source/yrnode/injected/middleware"
+        sources[group] = SimpleNamespace(__name__=rank_package.__name__, __path__=[folder])
     async with contextlib.AsyncExitStack() as stack:
         ranks = [StageRank(directory / group, group, sources[group]) for group in groups]
         for rank in ranks:

@@ -65,12 +65,12 @@ class Balancer:
             models=state.get("models", self.table.models),
             router_kind=state.get("router_kind", self.table.router_kind),
             has_stages=state.get("has_stages", self.table.has_stages),
-            has_prefill=state.get("has_prefill", self.table.has_prefill),
+            has_prefill=state["has_prefill"],
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
             cors_rules=state.get("cors_rules", ()),
-            versions=state.get("versions", {}),
-            avoided=frozenset(state.get("avoided", ())),
-            watched=frozenset(state.get("watched", ())),
+            versions=state["versions"],
+            avoided=frozenset(state["avoided"]),
+            watched=frozenset(state["watched"]),
         )
 
     @contextmanager

@@ -99,7 +99,8 @@ class RelayClient:
 
     @property
     def can_continue(self) -> bool:
-        # A rank of 0.5.0 marks a stream with `bad_words`, but would complete a banned sequence after a cut.
+        # Delete in 0.8.0, with `_has_bad_words`: a cluster of 0.6.0 may still have a rank that 0.5.0 has started.
+        # It marks a stream with `bad_words`, but would complete a banned sequence after a cut.
         return (bool(self.steps) and not self._has_bad_words) or not self.writes
 
     def build_body(self) -> bytes:

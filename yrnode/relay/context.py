@@ -142,7 +142,6 @@ class RelayContext:
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
-        reads_records = "versions" in (self.updates.state or {})
         waiting = sum(map(len, self.waiting.values()))
         return {
             "counts": {**self.counts, "waiting": waiting, "queued": self.queue.length},
@@ -156,9 +155,9 @@ class RelayContext:
             "busiest_clients": self.queue.list_busiest_clients(),
             "dropped_lines": self.log.report_drops(),
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
-            "samples": self.sampler.take_samples() if reads_records else [],
-            "running": describe_running(self.running if reads_records else ()),
-            "latencies": self.latencies.build_report() if reads_records else None,
+            "samples": self.sampler.take_samples(),
+            "running": describe_running(self.running),
+            "latencies": self.latencies.build_report(),
         }
 
 

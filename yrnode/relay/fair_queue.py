@@ -113,7 +113,7 @@ class FairQueue:
 
         The drain then finishes them, as it would have without the queue.
         """
-        if not (self._lines and state.get("has_drain") and "backends" in state):
+        if not (self._lines and state["has_drain"] and "backends" in state):
             return
         ranks, _ = read_ranks(state)
         remaining = {rank.group for rank in ranks}

@@ -36,7 +36,7 @@ class EntryGuard:
             self._rules = rules
             self._ring.update(rules)
             self._node_secrets = rules["node_secrets"] or self._node_secrets
-            self._gateways = TrustedGateways(rules.get("gateways", ()))
+            self._gateways = TrustedGateways(rules["gateways"])
             self._has_rules.set()
 
     async def admit(self, request: web.BaseRequest) -> Access:
@@ -49,7 +49,7 @@ class EntryGuard:
         if rules is None or not rules["is_guarded"]:
             return Access(self._ring, keys, groups)
         kind = classify_path(request.rel_url.raw_path, rules["health_path"], rules["further_paths"])
-        if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._is_from_node(request, rules)):
+        if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._has_node_secret(request)):
             return Access()
         if not groups:
             problem = "the API key is wrong" if keys else "the request has no API key"
@@ -80,7 +80,7 @@ class EntryGuard:
         if request.query.get("probe") != "yrnode" or "X-Forwarded-For" in request.headers:
             return False
         remote = request.remote or ""
-        nodes = self._rules.get("test_sources", ()) if self._rules else ()
+        nodes = self._rules["test_sources"] if self._rules else ()
         # The kernel may choose another of this host's addresses as the source.
         return remote in (request.get_extra_info("sockname", [""])[0], *nodes) or is_local_address(remote)
 
@@ -97,11 +97,6 @@ class EntryGuard:
                     503, "relay_starting", "the relay has not received the API keys from yrnode"
                 ) from None
         return self._rules
-
-    def _is_from_node(self, request: web.BaseRequest, rules: AccessRules) -> bool:
-        if self._has_node_secret(request):
-            return True
-        return request.remote in rules["node_addresses"] and bool(self._ring.find_groups(_read_keys(request)))
 
 
 def _read_keys(request: web.BaseRequest) -> tuple[str, ...]:

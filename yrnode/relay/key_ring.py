@@ -33,7 +33,7 @@ class KeyRing:
 
     def update(self, rules: AccessRules) -> None:
         known = self._with_prefill
-        reported = rules.get("prefill_groups", {}) | rules["groups"]
+        reported = rules["prefill_groups"] | rules["groups"]
         groups = {name: _keep_running_keys(known.get(name, new), new) for name, new in reported.items()}
         has_new_keys = any(known.get(name, new)["keys"] != new["keys"] for name, new in groups.items())
         if has_new_keys or self.has_outdated_router != rules["has_outdated_router"]:

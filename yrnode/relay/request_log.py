@@ -43,9 +43,9 @@ class RequestLog:
         """The rate limit's state: for each error code, when its lines so far would end at `LINES_PER_S`."""
         self._omitted: Counter[str] = Counter()
 
-    def update(self, settings: AccessLogSettings | None) -> None:
-        """Apply the daemon's settings for the access log. A daemon of 0.5.0 sends none, which keeps the last ones."""
-        self._settings = settings or self._settings
+    def update(self, settings: AccessLogSettings) -> None:
+        """Apply the daemon's settings for the access log."""
+        self._settings = settings
 
     def add(self, record: RequestRecord, *, is_routine: bool = False) -> None:
         """Log an ended request. `is_routine` keeps a health check or yrnode's own request out of the access log."""

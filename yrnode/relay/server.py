@@ -196,11 +196,11 @@ class RelayServer:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
             state = json.loads(await reader.readline())
             await self._context.queue.prepare_drain(state)
-            self._guard.update(state.get("access"))
-            self._context.log.update(state.get("access_log"))
+            self._guard.update(state["access"])
+            self._context.log.update(state["access_log"])
             self._context.balancer.update(state)
             self._context.updates.update(state)
-            self._context.tls.renew(state.get("certificate", ""))
+            self._context.tls.renew(state["certificate"])
             writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
 
     def _return_memory(self) -> None:

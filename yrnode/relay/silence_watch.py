@@ -91,7 +91,7 @@ class SilenceWatch:
             self._ask_at_s = self.lasted_s + limit_s / QUESTIONS
 
     async def _fetch_progress(self) -> StreamProgress | None:
-        """Fetch the stream's progress from its rank, or return None for a rank of 0.5.0.
+        """Fetch the stream's progress from its rank, or return None for a rank without our middleware.
 
         This opens its own connection, because pooled ones may be dead.
         """

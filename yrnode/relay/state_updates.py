@@ -51,8 +51,7 @@ class StateUpdates:
         if not list_serving_groups(state, model):
             return ClusterHealth.DOWN
         own = set(list_model_groups(state, model))
-        faulty = state.get("faulty_groups", state["groups"] if state.get("has_fault", True) else ())
-        is_unaffected = own and own.isdisjoint(faulty)
+        is_unaffected = own and own.isdisjoint(state["faulty_groups"])
         return ClusterHealth.SERVING if is_unaffected else ClusterHealth.IMPAIRED
 
     def lacks_replica(self, model: str) -> bool:
@@ -62,7 +61,7 @@ class StateUpdates:
     def lacks_stage(self, model: str) -> bool:
         """Return whether prefill or decode is known to be down for this model, or for all if it has no known name."""
         state = self.state
-        if state is None or not (lacking := state.get("lacking_stage")):
+        if state is None or not (lacking := state["lacking_stage"]):
             return False
         return all(group in lacking for group in list_model_groups(state, model) or state.get("models", {}))
 

@@ -96,8 +96,7 @@ async def test_prompts_with_the_same_tokens_get_their_own_blocks_in_any_order(st
     assert [choice["text"] for choice in answer["choices"]] == ["cat", "dog"] * 2
 
 
-async def test_the_handoffs_of_an_earlier_prefill_rank_are_taken_in_their_order(stages):
-    # 0.5.0 sends no index.
+async def test_handoffs_without_an_index_are_taken_in_their_order(stages):
     stages.prefill.package.prefill.Handoff = lambda index, **fields: fields
     _, answer = await stages.post(prompt=[{"image": "cat"}, {"image": "dog"}])
     assert [choice["text"] for choice in answer["choices"]] == ["cat", "dog"]
@@ -135,7 +134,6 @@ async def test_a_chat_with_echo_passes_both_stages_without_logprobs_of_its_promp
 
 
 async def test_a_decode_rank_that_would_keep_those_logprobs_finds_no_handoff(stages):
-    # As in 0.5.0.
     stages.decode.package.decode.DecodeExchange.check_prompt_scores = lambda _: None
     reply = asyncio.create_task(stages.post(CHAT, **ECHO))
     await until(lambda: len(stages.prefill.submitted) > 1)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.releases import VERSION_0_3_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 from yrnode.injected.middleware import journal, marks, switch
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
@@ -70,13 +70,13 @@ def test_the_cache_of_a_rank_does_not_prevent_a_replay(first, second):
     assert answer("wxyz", join_marks(found[:2]), describe=lambda *_: {"usage": second})[1] == found[2:]
 
 
-def test_a_stream_moves_between_this_release_and_0_3_0_in_any_order(tmp_path, monkeypatch):
+def test_a_stream_moves_between_this_release_and_the_last_one_in_any_order(tmp_path, monkeypatch):
     def describe(name, at):
         return {"calls": [{"id": f"call-{name}{at}"}], "usage": {"prompt_tokens": 2, "completion_tokens": at}}
 
     (tmp_path / "earlier_rank").mkdir()
-    for source in (build_release(VERSION_0_3_0).parent / "source/yrnode/relay/rank").glob("*.py"):
-        text = source.read_text().replace("yrnode.relay.rank", "earlier_rank")
+    for source in (build_release(LAST_RELEASE).parent / "source/yrnode/injected/middleware").glob("*.py"):
+        text = source.read_text().replace("yrnode.injected.middleware", "earlier_rank")
         (tmp_path / "earlier_rank" / source.name).write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     earlier = importlib.import_module("earlier_rank.journal")

@@ -119,8 +119,8 @@ class Exchange:
     def _identify_prompt(self, tokens: Sequence[int]) -> str:
         """Return the checksum by which decode finds the handoff for a prompt.
 
-        It differs if the prompt's logprobs are dropped. A decode rank of 0.5.0 would return uninitialized memory as
-        the logprobs, so it must not find such a handoff.
+        It differs if the prompt's logprobs are dropped. A decode rank that does not drop them too would return
+        uninitialized memory as the logprobs, so it must not find such a handoff.
         """
         return hash_prompt(tokens) + (" unscored" if self._drops_prompt_scores else "")
 

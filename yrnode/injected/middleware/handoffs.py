@@ -47,7 +47,7 @@ class Handoff(TypedDict):
     prompt: str
     """The checksum of the prompt's tokens."""
     index: int | None
-    """The prompt's position in the request, to distinguish equal tokens. A prefill rank of 0.5.0 does not send it."""
+    """The prompt's position in the request, to distinguish equal tokens."""
     params: dict[str, Any]
     """The connector's `kv_transfer_params`."""
     cache_counts: dict[str, int]

@@ -2,8 +2,8 @@
 
 A step mark is `[CHECKSUM, STEPS, FIELD...]`: the checksum of all events so far, the tokens of each step since the
 last mark, and the JSON fields with new random values, such as IDs and times. A replay gives its Nth random value the
-Nth earlier one. The first mark is `[CHECKSUM, STEPS, ORIGIN, HEAD, FIELD...]`, where ORIGIN identifies the weights
-and the prompt. Ranks of 0.3.0 ignore the fields, and take the ID and the time of a completion from HEAD.
+Nth earlier one. The first mark is `[CHECKSUM, STEPS, ORIGIN, FIELD...]`, where ORIGIN identifies the weights and the
+prompt.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from typing import Any
 from yrnode.injected.middleware import marks, switch
 from yrnode.injected.middleware.handoffs import hash_prompt
 
-_HEAD = re.compile(rb'^data: \{"id": ?"(?:[^"\\]|\\.)*",(?: ?"object": ?"[^"]*",)? ?"created": ?\d+')
 _RANDOM_FIELD = re.compile(
     rb'("(?:(?:id|item_id|call_id|signature|system_fingerprint)": ?"[^"]*"|created(?:_at)?": ?\d+))'
 )
@@ -115,7 +114,7 @@ class StreamJournal:
 
     def set_prompt(self, tokens: Sequence[int]) -> None:
         self._has_prompt = True
-        # Ranks of earlier releases know only the second form, which is nine times slower.
+        # The second form is nine times slower. But a rank of 0.6.0 computes it, and continues no stream with another.
         prompt = hash_prompt(tokens) if self.is_handed_off else repr(tokens)
         origin = [switch.read_identity()[1], zlib.crc32(prompt.encode())]
         if self._origin not in ([], origin):
@@ -141,9 +140,7 @@ class StreamJournal:
         if self.refusal:
             return marks.format_mark(marks.REFUSE, self.refusal.encode())
         if self.client_error:
-            # Earlier relays ignore the first mark, and need the event.
-            invalid = marks.format_mark(marks.INVALID, self.client_error.encode(errors="replace"))
-            return invalid + marks.format_mark(marks.END) + event
+            return marks.format_mark(marks.INVALID, self.client_error.encode(errors="replace"))
         if self.is_aborted:
             return b""
         if self.has_generation_error:
@@ -176,17 +173,14 @@ class StreamJournal:
             if self._count == self._earlier_count and self._checksum != self._earlier_checksum:
                 self.refusal = _DIFFERS
             return b""
-        details = self._take_details(event) if self._values.unmarked or self._count == 1 else b""
+        details = self._take_details() if self._values.unmarked or self._count == 1 else b""
         mark = _STEP_MARK % (self._checksum, b",".join(self._steps), details)
         self._steps.clear()
         return event + mark
 
-    def _take_details(self, event: bytes) -> bytes:
+    def _take_details(self) -> bytes:
         """Return the items of a mark that follow its steps, each after a comma."""
-        items: list[object] = []
-        if self._count == 1:
-            head = _HEAD.match(event)
-            items = [self._origin, head[0].decode() if head else ""]
+        items: list[object] = [self._origin] if self._count == 1 else []
         items += self._values.unmarked
         self._values.unmarked.clear()
         return "".join(f",{json.dumps(item)}" for item in items).encode()

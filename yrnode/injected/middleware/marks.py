@@ -11,7 +11,7 @@ A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step mark
     : yr1 fail            the engine has ended this request with an error, whatever the following events contain
     : yr1 interrupt WHY   the rank has ended this attempt, and the relay should begin another one
 
-A rank rejects the tickets of another VERSION, so marks are only extended in ways that earlier releases ignore.
+A rank rejects the tickets of another VERSION, so marks only change in ways that the previous release accepts.
 """
 
 from __future__ import annotations

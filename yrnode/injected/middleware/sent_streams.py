@@ -19,7 +19,7 @@ ID_HEADER = "x-yrnode-stream"
 PATH = "/yrnode/streams/"
 CONTENT_TYPE = "application/x-yrnode-progress"
 MAX_ID_LENGTH = 64
-"""The longest stream ID that is tracked. A relay of 0.5.0 passes on whatever a client sends in the header."""
+"""The longest stream ID that is tracked. A direct client can send anything in the header."""
 KEPT_ENDS = 10_000
 
 

@@ -1,4 +1,4 @@
-"""What the daemon and a relay send each other. A relay outlives upgrades, so keys may only be added.
+"""What the daemon and a relay send each other. Each side must work with that of the previous release.
 
 The daemon connects to the socket of each process, writes a `RelayClusterState` as one line of JSON, and reads a
 `RelayReport`. At the progress socket, it reads one line with the list of the `ProgressCounters`.
@@ -24,7 +24,7 @@ DEFAULT_CAPACITY = 128
 """The capacity of a rank for which the daemon reports none: the lowest of vLLM's defaults for `max-num-seqs`."""
 MAX_MESSAGE_BYTES = 1 << 20
 MAX_REPORT_BYTES = 16 << 20
-"""The size limit for a relay's report. A daemon of 0.5.0 reads only 64 kB."""
+"""The size limit for a relay's report."""
 RelayLimit = Literal["processes", "max_bytes", "max_waiting"]
 """The keys of `router.relay` that limit how much load a relay takes."""
 RemovalCause = Literal[
@@ -90,7 +90,7 @@ class AccessRules(TypedDict):
     is_guarded: bool
     groups: dict[str, GroupKeys]
     prefill_groups: dict[str, GroupKeys]
-    """The keys that the relay sends to prefill. They admit no client. A daemon of 0.4.0 does not send this."""
+    """The keys that the relay sends to prefill. They admit no client."""
     has_outdated_router: bool
     """Whether the router sends a key of its own that a group no longer accepts."""
     health_path: str
@@ -98,11 +98,11 @@ class AccessRules(TypedDict):
     node_secrets: list[str]
     """The credentials of all daemons. Empty while the sending daemon has not read etcd."""
     node_addresses: list[str]
-    """The addresses from which an API key counts as a node's credential. Empty once all nodes have a credential."""
+    """Always empty. Delete in 0.8.0: a relay of 0.6.0 needs the key to check a request."""
     test_sources: list[str]
-    """The addresses of the nodes, from which `yrnode verify` sends tests. A daemon of 0.5.0 does not send this."""
+    """The addresses of the nodes, from which `yrnode verify` sends tests."""
     gateways: list[str]
-    """The networks whose `X-Forwarded-For` the relay trusts. A daemon of 0.5.0 does not send this."""
+    """The networks whose `X-Forwarded-For` the relay trusts."""
 
 
 class CorsRules(TypedDict):
@@ -115,7 +115,7 @@ class CorsRules(TypedDict):
 
 
 class RemovalDetails(TypedDict, total=False):
-    """The keys of a `RemovedBackend` that a daemon of 0.5.0 does not send."""
+    """The keys that a `RemovedBackend` has only where they apply."""
 
     restarts_for_hang: bool
     """Whether the group restarts because it hung. `cause` is then not `hung`, as a restart closes connections."""
@@ -130,14 +130,14 @@ class RemovedBackend(RemovalDetails):
 
 
 class BackendProperties(TypedDict, total=False):
-    """The keys of a `RelayBackend` that a daemon of 0.4.0 does not send."""
+    """The keys that a `RelayBackend` lacks while it leaves, and no revision that runs has it."""
 
     capacity: int
     """The sum of `max-num-seqs` over the engines behind the URL."""
     has_external_cache: bool
     """Whether the rank can load a prompt that another rank has computed."""
     rank: str
-    """The name of the rank's component. A daemon of 0.5.0 does not send this."""
+    """The name of the rank's component."""
     max_load: int
     """The load at which the fair queue counts the rank as full. Absent where the queue does not apply."""
 
@@ -161,15 +161,12 @@ class AccessLogSettings(TypedDict):
 
 
 class RelayRoutes(TypedDict, total=False):
-    """The part of the state by which the relay admits and routes requests. A daemon of 0.3.0 does not send it."""
+    """The part of the state by which the relay admits and routes requests."""
 
     backends: list[RelayBackend]
     """The ranks of replicas that may get new requests. Absent while a new daemon has not determined them."""
     stage_backends: list[RelayBackend]
-    """The prefill and decode ranks that may get new requests, with `kind: relay`.
-
-    They have their own key, so that a relay of 0.4.0 does not take them for replicas.
-    """
+    """The prefill and decode ranks that may get new requests, with `kind: relay`."""
     prefill_groups: dict[str, list[str]]
     """With `kind: relay`, the groups that may compute the prompts of each decode group."""
     models: dict[str, list[str]]
@@ -182,27 +179,13 @@ class RelayRoutes(TypedDict, total=False):
     has_custom_router: bool
     """Whether the router is the operator's own program, or validates API keys itself."""
     cors_rules: list[CorsRules]
-    """The CORS rules of all ranks that produce responses.
-
-    Empty if any are unknown. A daemon of 0.5.0 does not send this.
-    """
+    """The CORS rules of all ranks that produce responses. Empty if any are unknown."""
     certificate: str
     """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
-    has_drain: bool
-    """Whether ranks that leave now may still finish their requests. A daemon of 0.5.0 does not send this."""
     access_log: AccessLogSettings
-    """The directory and the size of the access log. A daemon of 0.5.0 does not send this."""
+    """The directory and the size of the access log."""
     access: AccessRules | None
     """The access rules, or None while the daemon has not determined the API keys."""
-    versions: dict[str, GroupVersion]
-    """The version of each group. A daemon of 0.5.0 does not send this, and would reject a report with `samples`."""
-    avoided: list[str]
-    """The groups and ranks to which the relay prefers others. A daemon of 0.5.0 sends neither this nor the next."""
-    watched: list[str]
-    """The groups that are suspected or whose rollout may still roll back.
-
-    Their rejections are always tried on another replica.
-    """
 
 
 class RelayClusterState(RelayRoutes):
@@ -214,18 +197,27 @@ class RelayClusterState(RelayRoutes):
     """The groups in the router. Empty while the router cannot serve."""
     is_complete: bool
     """Whether the cluster is healthy enough that every request should get a response."""
-    has_fault: bool
-    """Whether the router or a group in it has a fault. A daemon of 0.3.0 does not send this."""
+    has_drain: bool
+    """Whether ranks that leave now may still finish their requests."""
     faulty_groups: list[str]
-    """The members of `groups` whose model is affected by a fault. A daemon of 0.5.0 does not send this."""
+    """The members of `groups` whose model is affected by a fault."""
     has_prefill: bool
-    """Whether the router has prefill and decode groups. A daemon of 0.4.0 sends neither this nor the next key."""
+    """Whether the router has prefill and decode groups."""
     lacking_stage: list[str]
     """The groups of each model whose prefill or decode is known to be down."""
     has_substitute: bool
     """Whether the router of another node serves."""
     refused: list[str]
     """The fingerprints of the poison requests that any relay has blocked."""
+    versions: dict[str, GroupVersion]
+    """The version of each group."""
+    avoided: list[str]
+    """The groups and ranks to which the relay prefers others."""
+    watched: list[str]
+    """The groups that are suspected or whose rollout may still roll back.
+
+    Their rejections are always tried on another replica.
+    """
 
 
 class BlockedRequest(TypedDict):
@@ -259,29 +251,24 @@ class RelayReport(TypedDict):
     counts: dict[str, int]
     """The request counters, which `RelayCounts` describes."""
     errors: int
-    """The number of errors that clients have got since the process started. A relay of 0.4.0 does not send this."""
+    """The number of errors that clients have got since the process started."""
     dropped_lines: DroppedLines
-    """The requests that are missing from the access log. A relay of 0.5.0 does not send this."""
+    """The requests that are missing from the access log."""
     convictions: list[BlockedRequest]
     is_overloaded: bool
-    """Whether requests wait because the ranks are full. A relay of 0.3.0 does not send this."""
+    """Whether requests wait because the ranks are full."""
     has_certificate: bool
     reached_limits: list[RelayLimit]
-    """The relay's own limits that it has reached lately.
-
-    A relay of 0.4.0 sends neither this nor the next three keys, which `RelayUsage` describes.
-    """
+    """The relay's own limits that it has reached lately."""
     buffered_bytes: int
+    """`RelayUsage` describes this and the next two keys."""
     cpu_s: float
     refusals: dict[str, int]
     busiest_clients: dict[str, int]
-    """The number of open requests of the busiest clients, while the fair queue has any.
-
-    A relay of 0.5.0 does not send this.
-    """
+    """The number of open requests of the busiest clients, while the fair queue has any."""
     samples: list[RecordSample]
-    """The requests that have ended since the last report. A relay of 0.5.0 does not send this."""
+    """The requests that have ended since the last report."""
     running: RunningReport
-    """The requests that have not ended. A relay of 0.5.0 does not send this."""
-    latencies: LatencyReport | None
-    """The latencies since the process started. None for a daemon of 0.5.0; a relay of 0.5.0 does not send this."""
+    """The requests that have not ended."""
+    latencies: LatencyReport
+    """The latencies since the process started."""
