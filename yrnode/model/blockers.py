@@ -51,7 +51,6 @@ PROTECTIVE = {
     **dict.fromkeys(
         ("etcd upgrade", "etcd downgrade"), "etcd does not support the step to the version of `bin.etcd`"
     ),
-    "earlier yrnode": "processes of an older release run, which this one cannot adopt",
     "certificates": "a certificate is unusable, has expired, is not valid yet, or belongs to another node or CA",
     "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
     "writable programs": "every user can change a program that root runs",

@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 
 import pytest
 
@@ -31,6 +30,12 @@ def list_stack_processes(node):
     return found
 
 
+def kill_stack_processes(node):
+    for pid in list_stack_processes(node):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
 @contextlib.contextmanager
 def ending_processes(*nodes):
     """`close` does not recognize the processes of format 1."""
@@ -40,9 +45,7 @@ def ending_processes(*nodes):
         for node in nodes:
             if node.process is not None and node.process.poll() is None:
                 node.kill()
-            for pid in list_stack_processes(node):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            kill_stack_processes(node)
             node.process = None
 
 
@@ -71,23 +74,25 @@ def test_one_node_keeps_everything():
     with contextlib.closing(node), ending_processes(node):
         node.create_history()
         history = node.events()
+        pids = node.pids()
         node.program = RunningNode.program
-        assert f"kill {node.process.pid}" in node.cli("run").stderr
+        assert node.cli("run").returncode == 2
         node.kill()
+        node.process = None
         times = json.loads((node.home / "starts.json").read_text())
 
         before = read_state_files(node)
-        pids = list_stack_processes(node)
+        assert node.cli("run").returncode == 2
+        # Now the node is like one without an etcd member, whose data directory would be in use.
+        os.kill(pids.pop("etcd"), signal.SIGKILL)
+        node.cli("clean", "--yes")
         refusal = node.cli("run")
         assert refusal.returncode == 2
         (line,) = refusal.stderr.splitlines()
-        assert re.search(r"etcd \(pid \d+\), rank/serve/0 \(pid \d+\), worker \(pid \d+\)", line)
-        assert node.cli("clean", "--yes").returncode == 2
+        assert re.search(r"(rank/serve/0|worker) \(pid \d+\) of an older yrnode still runs", line)
         assert read_state_files(node) == before
-        command = line.rpartition("kill them with: ")[2]
-        assert set(map(int, command.split()[2:])) <= set(pids)
-        subprocess.run(["sh", "-c", command], check=False)
-        node.process = None
+        assert {pids["rank/serve/0"], pids["worker"]} <= set(list_stack_processes(node))
+        kill_stack_processes(node)
         node.wait("the end of all processes", lambda: not list_stack_processes(node))
 
         upgrade(node)

@@ -21,17 +21,17 @@ from typing import Any
 from yrnode.compat.migration import format_mark, records
 from yrnode.compat.migration.event_log import convert_event_log, encode_events
 from yrnode.compat.migration.format_mark import read_file
-from yrnode.compat.migration.processes import load_instance_records
 from yrnode.model.errors import UsageError
 from yrnode.model.formats import FORMAT
 from yrnode.model.group import GroupRecord
 from yrnode.model.json_text import parse_object
 from yrnode.process import json_file, process_table
 from yrnode.process.cleanup.shared_memory import remove_instance_memory
+from yrnode.process.instance_record import ProcessId
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.paths import get_owner, list_directory
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, find_segment
-from yrnode.store.codec import dump_record, is_newer
+from yrnode.store.codec import dump_record, is_newer, load_record
 from yrnode.util.synced_files import replace_file, sync_directory
 
 log = logging.getLogger("yrnode.migration")
@@ -52,7 +52,8 @@ Convert = Callable[[Any], Any]
 def migrate_state_dir(owner: InstanceOwner) -> None:
     """Migrate `state_dir` if it has format 1.
 
-    The caller holds the node's lock. Raises UsageError if the format is a later one, or if a file cannot be written.
+    The caller holds the node's lock. Raises UsageError if the format is a later one, if components of format 1 still
+    run, or if a file cannot be written.
     """
     state_dir = owner.state_dir
     format_mark.reject_later_format(state_dir)
@@ -98,8 +99,11 @@ def _convert_files(owner: InstanceOwner) -> None:
     state_dir = owner.state_dir
     conversions = _list_conversions(state_dir)
     event_files = convert_event_log(state_dir)
+    instances = _load_instance_records(owner)
+    for old in instances.values():
+        _reject_running_instance(old)
     _back_up(state_dir, [*conversions, *event_files])
-    _remove_instance_records(owner)
+    _remove_instance_records(owner, instances)
     for path, convert in conversions.items():
         try:
             value = convert(json_file.read_json(path))
@@ -142,12 +146,26 @@ def _back_up(state_dir: Path, paths: list[Path]) -> None:
     sync_directory(state_dir)
 
 
-def _remove_instance_records(owner: InstanceOwner) -> None:
+def _load_instance_records(owner: InstanceOwner) -> dict[Path, dict[str, Any]]:
+    paths = (owner.run_dir / name for name in list_directory(owner.run_dir) if ".json" in name)
+    found = {path: parse_object(read_file(path)) for path in paths}
+    return {path: old for path, old in found.items() if old.get("home") == str(owner.state_dir)}
+
+
+def _reject_running_instance(old: dict[str, Any]) -> None:
+    """Raise UsageError if it runs. It cannot be adopted, and a rank without a port would start a second time."""
+    with contextlib.suppress(*records.DAMAGE):
+        process = load_record(ProcessId, old.get("main") or old["launched"]).find_process()
+        if process and not process.has_exited and old["boot"] == process_table.read_boot_id():
+            problem = f"{old['component']} (pid {process.pid}) of an older yrnode still runs; nothing was changed"
+            raise UsageError(f"{problem}; stop the node with that yrnode, or reboot the machine")
+
+
+def _remove_instance_records(owner: InstanceOwner, instances: dict[Path, dict[str, Any]]) -> None:
     """Remove the instance records of format 1, whose processes have ended.
 
     The shared memory that they have left is removed as soon as it is not mapped.
     """
-    instances = load_instance_records(owner)
     for path, old in instances.items():
         _remove_memory(owner.run_dir, old, old.get("began"), old.get("shm"))
         path.unlink()

@@ -7,7 +7,6 @@ import sys
 from functools import partial
 
 from yrnode.compat.migration.format_mark import reject_later_format
-from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
 from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
@@ -46,8 +45,6 @@ def create_context(
 def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:
     """Run all checks of this host, and `compare_nodes` if a daemon runs."""
     findings = run_all_checks(context, compare_nodes if _is_daemon_running(context.host) else None)
-    if problem := describe_old_processes(context.host.owner):
-        findings.append(Finding.blocker("earlier yrnode", problem))
     findings += check_entry(context, guards_by_default=not _is_open_by_default(context.host))
     findings += check_proxy(context.host.cluster)
     if not is_quick:

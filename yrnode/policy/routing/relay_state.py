@@ -33,7 +33,6 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "departures": dict(_list_removals(snapshot)),
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
-        "has_fault": bool(has_fault),
         "faulty_groups": faulty,
         "has_drain": _has_drain(snapshot),
         "has_prefill": bool(layout.decode),
