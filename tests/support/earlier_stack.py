@@ -5,6 +5,7 @@
 
 import base64
 import json
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -15,12 +16,14 @@ from tests.support.node import RunningNode
 from tests.support.pages import ROOT
 from tests.support.ports import allocate_ports
 from tests.support.rank_client import wait_for_first_rounds
-from tests.support.releases import FORMAT_1, VERSION_0_6_0, build_release
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_6_0, build_release
 from tests.support.revisions import change_file
 
 DATA = ROOT / "tests/compat/migration/data"
+SAVED_RELEASES = (FORMAT_1, FORMAT_2, VERSION_0_6_0)
 CLUSTER = "saved"
 PAUSE_REASON = "maintenance of the switch"
+_PROGRAM_DIRECTORY = re.compile(r'"/[^"]*/(bin|source)/')
 
 
 def build_fake_command(commit):
@@ -111,7 +114,7 @@ def save_test_data(commit):
         path = DATA / commit / name
         path.parent.mkdir(parents=True, exist_ok=True)
         neutral = text.replace(str(node.dir), "/srv/yrnode").replace(str(node.program.parent), "/opt/yrnode/bin")
-        path.write_text(neutral.replace(sys.prefix, "/opt/yrnode"))
+        path.write_text(_PROGRAM_DIRECTORY.sub(r'"/opt/yrnode/\1/', neutral.replace(sys.prefix, "/opt/yrnode")))
 
 
 if __name__ == "__main__":

@@ -8,10 +8,10 @@ import sys
 import pytest
 import pytest_asyncio
 
-from tests.support.earlier_stack import DATA, PAUSE_REASON
+from tests.support.earlier_stack import DATA, PAUSE_REASON, SAVED_RELEASES
 from tests.support.etcd import start_etcd
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2, VERSIONS
+from tests.support.releases import FORMAT_1, FORMAT_2
 from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.compat.migration.records import convert_group_record
 from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
@@ -22,7 +22,7 @@ from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, Put
 
-SAVED = {commit: json.loads((DATA / commit / "etcd.json").read_text()) for commit in (FORMAT_1, *VERSIONS)}
+SAVED = {commit: json.loads((DATA / commit / "etcd.json").read_text()) for commit in SAVED_RELEASES}
 OLD, NEW = SAVED[FORMAT_1], SAVED[FORMAT_2]
 FENCE = {"fenced/n1": '{"at":5.0,"by":"root","why":"burnt"}'}
 MANY = {**OLD, **FENCE, **{f"intents/rank/serve/{n}": OLD["intents/serve"] for n in range(130)}}

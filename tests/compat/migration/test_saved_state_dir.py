@@ -9,11 +9,11 @@ import tarfile
 import pytest
 
 from tests.support.commands import call_yrnode
-from tests.support.earlier_stack import DATA, PAUSE_REASON
+from tests.support.earlier_stack import DATA, PAUSE_REASON, SAVED_RELEASES
 from tests.support.killed_migration import create_owner
 from tests.support.node import BIN
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2, VERSIONS
+from tests.support.releases import FORMAT_1, FORMAT_2
 from tests.support.waiting import scale
 from yrnode.compat.migration import event_log, records
 from yrnode.compat.migration.state_dir import migrate_state_dir
@@ -71,7 +71,7 @@ def run_command(state_dir, *words):
     return call_yrnode(*words, "--config", state_dir.parent / "cluster.yaml")
 
 
-@pytest.mark.parametrize("commit", [FORMAT_1, *VERSIONS])
+@pytest.mark.parametrize("commit", SAVED_RELEASES)
 def test_everything_of_a_release_opens(tmp_path, commit, caplog):
     state_dir = copy_node(tmp_path, commit)
     rotate_events(state_dir)
@@ -96,6 +96,8 @@ def test_everything_of_a_release_opens(tmp_path, commit, caplog):
     assert [(e.seq, e.at, e.message) for e in events] == [
         (e["seq"], e["at"], e.get("text") or e.get("message", "")) for e in written
     ]
+    if commit != FORMAT_1:
+        assert [event.type for event in events] == [e.get("exact_type", e["type"]) for e in written]
     assert {event.type for event in events} <= set(EventType)
     assert {event.reason for event in events} <= set(Reason)
     assert json.loads((state_dir / "format.json").read_text()) == {"format": 2}
