@@ -4,7 +4,6 @@ Paths begin in tests/. Choose quick scenarios, because all of CI should take abo
 """
 
 from tests.support.ascend_releases import NEWEST
-from tests.support.releases import LAST_RELEASE
 
 REAL_PREFILL_AND_DECODE = (
     f"ascend/test_served_example.py::test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode[{NEWEST}]"
@@ -67,8 +66,7 @@ SCENARIOS = {
         "node/test_engine_recovery.py::test_0_32_retries_after_an_exception_and_restarts_after_a_death",
     ),
     "guides/upgrading.md": (
-        "upgrade/test_upgrade_one_node.py::"
-        f"test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache[{LAST_RELEASE}]",
+        "upgrade/test_upgrade_one_node.py::test_a_stack_with_relay_key_and_cache_keeps_its_processes_and_its_cache",
         "upgrade/test_bare_router.py::test_vllm_router_runs_on_until_the_named_command_brings_the_relay",
     ),
     "reference/failures.md": (

@@ -20,10 +20,10 @@ def url(node: RunningNode, name: str = RANK) -> str:
     return node.component(name)["checks"]["health"]["detail"].partition("/health")[0]
 
 
-def ask(base: str, seconds: float, **body: Any) -> dict[str, Any]:
+def ask(base: str, seconds: float, *, key: str = "", **body: Any) -> dict[str, Any]:
     request = {"model": "demo", "prompt": f"{time.time_ns()}", "max_tokens": 4, "ignore_eos": True, **body}
     data = json.dumps(request).encode()
-    headers = {"Content-Type": "application/json"}
+    headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {})
     with open_url(urllib.request.Request(f"{base}/v1/completions", data, headers), timeout=seconds) as answer:
         return json.load(answer)
 

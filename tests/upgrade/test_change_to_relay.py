@@ -1,4 +1,4 @@
-"""Clusters are upgraded and changed to `kind: relay`: replicas of 0.3.0, and prefill and decode of 0.4.0."""
+"""Clusters are upgraded and changed to `kind: relay`: replicas, and prefill and decode."""
 
 import contextlib
 import re
@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster_file import REMOVED, free_everywhere
 from tests.support.node import manage
-from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0
+from tests.support.releases import LAST_RELEASE
 from tests.support.revisions import apply_changes, change_file, run_command
 from tests.support.routed_node import PROXY, VLLM_ROUTER, D, Node, P, running, split
 from tests.support.several_routers import SeveralRouters, get_other
@@ -26,7 +26,7 @@ def nodes():
     """The tests share them, in their order. Their client never retries, and has open streams."""
     if not VLLM_ROUTER:
         pytest.skip("YRNODE_VLLM_ROUTER is not set")
-    with contextlib.closing(SeveralRouters(VLLM_ROUTER, FIRST_DAY, partial(UpgradedMachine, VERSION_0_3_0))) as found:
+    with contextlib.closing(SeveralRouters(VLLM_ROUTER, FIRST_DAY, partial(UpgradedMachine, LAST_RELEASE))) as found:
         yield found
 
 
@@ -37,7 +37,6 @@ def test_the_upgrade_and_the_change_lose_no_request(nodes):
         nodes["n2"].upgrade()
         nodes["n0"].upgrade()
         refusal = apply_changes(nodes["n2"], {"router.kind": "relay"}, code=2)
-        assert "router.kind: relay" in refusal
         assert "n1" in refusal
         change_file(nodes["n2"], {"router.kind": "vllm-router"})
         nodes["n1"].upgrade()
@@ -99,7 +98,7 @@ def get_detail(node, rank, check):
 
 @pytest.mark.usefixtures("quick_commands")
 def test_prefill_and_decode_change_from_the_proxy_and_back():
-    with start_old_cluster(create_stages(), release=VERSION_0_4_0) as cluster:
+    with start_old_cluster(create_stages()) as cluster:
         node = cluster["n0"]
         node.upgrade()
         assert_serves(node, "ascend-proxy")

@@ -113,7 +113,7 @@ def test_the_revisions_with_old_keys_open(library):
         assert "worker.key" in loaded.revision.text
         assert not loaded.error
         assert list(loaded.cluster.router.groups) == ["serve"]
-    checks = {check.name: check for check in library.state.components["worker"].spec.checks}
+    checks = {check.name: check for check in library.node_state.components["worker"].spec.checks}
     assert checks["registration"].period_s == 7
 
 
@@ -121,5 +121,5 @@ def test_the_open_entry_stays_open(library):
     current = library.current
     saved = json.loads((DATA / VERSION_0_6_0 / f"state/revisions/{current.revision.id}.json").read_text())
     assert saved["guards_entry"] is False
-    assert "relay" in library.state.components
-    assert not build_access_rules(current.cluster, library.state.create_snapshot(0.0))["is_guarded"]
+    assert "relay" in library.node_state.components
+    assert not build_access_rules(current.cluster, library.node_state.create_snapshot(0.0))["is_guarded"]
