@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 
 from tests.node.revisions.two_revisions import load
-from tests.support.relay import create_settings, relay_before
+from tests.support.relay import create_settings, create_state, relay_before
 from tests.support.waiting import until
 from yrnode.config.layout import list_backends
 from yrnode.config.running_cluster import combine_revisions
@@ -32,7 +32,7 @@ def describe_ranks(url="http://ranks", **properties):
 
 def create_balancer(**properties):
     balancer = Balancer(create_settings("", ""))
-    balancer.update(describe_ranks(**properties))
+    balancer.update(create_state() | describe_ranks(**properties))
     return balancer
 
 
@@ -140,7 +140,7 @@ def test_a_request_without_the_engine_is_not_a_load(method, path):
 
 def test_another_model_does_not_make_a_conversation_lose_its_rank():
     balancer = create_balancer(capacity=2)
-    balancer.update({"models": {"a": ["m"], "b": ["m"], "c": ["small"]}})
+    balancer.update(create_state() | {"models": {"a": ["m"], "b": ["m"], "c": ["small"]}})
     with balancer.count_load(choose(balancer), 2):
         moved = choose(balancer)
     choose(balancer, model="small")
@@ -151,7 +151,7 @@ def test_a_rank_keeps_its_load_when_its_capacity_changes():
     balancer = create_balancer()
     home = choose(balancer)
     with balancer.count_load(home, 2):
-        balancer.update(describe_ranks(capacity=2, has_external_cache=True))
+        balancer.update(create_state() | describe_ranks(capacity=2, has_external_cache=True))
         assert home in balancer.table.ranks
         assert choose(balancer) != home
 

@@ -11,7 +11,7 @@ from aiohttp import web
 from tests.relay.test_relay import WHOLE, count_up
 from tests.relay.test_request_records import VERSIONS
 from tests.relay.test_retries import create_error, get_group, post, read_prompt, relay_before_ranks
-from tests.support.relay import create_settings, relay_before
+from tests.support.relay import create_settings, create_state, relay_before
 from tests.support.stage_ranks import running_ranks
 from tests.support.streams import CHAT, RESPONSES, TEXT
 from yrnode.injected.middleware import marks
@@ -162,7 +162,7 @@ def create_balancer(*ranks, **state):
     if "prefill_groups" in state:
         state |= {"stage_backends": backends, "models": {name: ["tiny"] for name in state["prefill_groups"]}}
         backends = []
-    balancer.update({"backends": backends, "models": models, **state})
+    balancer.update(create_state() | {"backends": backends, "models": models, **state})
     return balancer
 
 

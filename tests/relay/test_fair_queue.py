@@ -16,7 +16,7 @@ from aiohttp import web
 from tests.node.revisions.two_revisions import load
 from tests.relay.test_capacity import choose, create_balancer
 from tests.support.ports import allocate_ports
-from tests.support.relay import create_settings, read_stream, relay_before
+from tests.support.relay import create_settings, create_state, read_stream, relay_before
 from tests.support.revisions import run_command
 from tests.support.routed_node import routed_file, running
 from tests.support.waiting import until
@@ -333,7 +333,7 @@ async def test_a_rank_that_stands_still_gets_a_few_more_requests(monkeypatch):
     monkeypatch.setattr(fair_queue, "STANDSTILL_S", 0.1)
     settings = create_settings("", "")
     balancer = Balancer(settings)
-    balancer.update({"backends": [describe_rank("http://rank", "blue")], "models": {"blue": ["m"]}})
+    balancer.update(create_state() | {"backends": [describe_rank("http://rank", "blue")], "models": {"blue": ["m"]}})
     queue = FairQueue(settings, balancer)
     trace = SimpleNamespace(record=SimpleNamespace(client=FLOOD))
     client = SimpleNamespace(demand=Demand("POST", TEXT), access=Access(), trace=trace)

@@ -107,13 +107,13 @@ async def test_a_client_that_imitates_the_daemon_is_treated_like_any_other(query
 
 @pytest.mark.parametrize(
     ("remote", "sources", "is_test"),
-    [("127.0.0.1", None, True), ("127.0.0.9", None, False), ("127.0.0.9", ["127.0.0.9"], True)],
+    [("127.0.0.1", [], True), ("127.0.0.9", [], False), ("127.0.0.9", ["127.0.0.9"], True)],
 )
 async def test_only_this_host_and_the_nodes_send_tests(remote, sources, is_test):
-    """A daemon of 0.5.0 lists no sources. No interface has 127.0.0.9, so it stands for another host."""
+    """No interface has 127.0.0.9, so it stands for another host."""
     guard = EntryGuard(awaits_rules=False)
     rules = {"is_guarded": False, "groups": {}, "has_outdated_router": False, "node_secrets": [], "health_path": ""}
-    guard.update(rules | ({"test_sources": sources} if sources else {}))
+    guard.update(rules | {"prefill_groups": {}, "gateways": [], "test_sources": sources})
     transport = Mock(get_extra_info={"sockname": ("127.0.0.2", 80)}.get)
     request = make_mocked_request("POST", f"{TEXT}?probe=yrnode", transport=transport).clone(remote=remote)
     await guard.admit(request)

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.relay import create_settings
+from tests.support.relay import create_settings, create_state
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.served_models import list_request_names
 from yrnode.relay.access import Access
@@ -25,7 +25,7 @@ def create_balancer(kind, models, away="", **state):
     balancer = Balancer(create_settings("" if kind == "relay" else "http://router", "/run", port=1))
     backends = [{"url": f"http://{group}", "group": group} for group in models if group not in away]
     state = {"has_custom_router": kind == "command", **state}
-    balancer.update({"router_kind": kind, "models": models, "backends": backends, **state})
+    balancer.update(create_state() | {"router_kind": kind, "models": models, "backends": backends, **state})
     return balancer
 
 
@@ -133,16 +133,16 @@ def test_a_request_without_the_ranks_key_stays_with_the_router_that_adds_it(offe
     groups = {
         group: {"models": names, "keys": ["key"], "next_keys": [], "generation": ""} for group, names in ONE.items()
     }
-    ring.update({"groups": groups, "has_outdated_router": False})
+    ring.update({"groups": groups, "prefill_groups": {}, "has_outdated_router": False})
     balancer = create_balancer("ascend-proxy", ONE, avoided=["a"])
     assert describe_targets(balancer, BIG, access=Access(ring, offered, ring.find_groups(offered))) == expected
 
 
 def test_a_state_without_ranks_keeps_the_last_ones():
     balancer = create_balancer("relay", ONE)
-    balancer.update({"models": ONE})
+    balancer.update(create_state() | {"models": ONE})
     assert describe_targets(balancer, BIG) == "ab"
-    balancer.update({"backends": []})
+    balancer.update(create_state() | {"backends": []})
     assert describe_targets(balancer, BIG) == "wait"
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.relay import create_settings
+from tests.support.relay import create_settings, create_state
 from yrnode.injected.middleware.connectors import list_release_messages, read_lease
 from yrnode.injected.middleware.engine import BlockLease
 from yrnode.relay.access import Access
@@ -22,7 +22,9 @@ def create_balancer(pairs=PAIRS):
     groups = (*MODELS, "p1", "p2", "other-p")
     backends = [{"url": f"http://{group}:{port}", "group": group} for group in groups for port in (1, 2)]
     balancer = Balancer(create_settings("", ""))
-    balancer.update({"backends": [], "stage_backends": backends, "prefill_groups": pairs, "models": MODELS})
+    balancer.update(
+        create_state() | {"backends": [], "stage_backends": backends, "prefill_groups": pairs, "models": MODELS}
+    )
     return balancer
 
 

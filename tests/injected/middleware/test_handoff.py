@@ -178,6 +178,7 @@ async def test_prefill_gets_its_own_key_which_admits_no_client(stages):
         for rank in (stages.prefill, stages.decode)
     )
     rules = {"has_outdated_router": False, "health_path": "", "further_paths": [], "node_secrets": []}
+    rules |= {"test_sources": [], "gateways": []}
     for is_guarded in (True, False):
         await stages.relay.publish(
             access={"is_guarded": is_guarded, "groups": decode, "prefill_groups": prefill, **rules}
