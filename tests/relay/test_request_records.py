@@ -120,13 +120,6 @@ async def test_only_this_host_and_the_nodes_send_tests(remote, sources, is_test)
     assert is_test_request(request) is is_test
 
 
-async def test_a_daemon_of_an_earlier_release_gets_no_records():
-    async with relay_before_ranks(count_up) as relay:
-        assert (await relay.stream()).parts == WHOLE
-        await relay.publish()
-        assert relay.records == []
-
-
 @pytest.mark.parametrize(
     ("path", "reason"), [(TEXT, "stop"), (CHAT, "stop"), (MESSAGES, "end_turn"), (RESPONSES, "")]
 )

@@ -22,9 +22,7 @@ def create_balancer(pairs=PAIRS):
     groups = (*MODELS, "p1", "p2", "other-p")
     backends = [{"url": f"http://{group}:{port}", "group": group} for group in groups for port in (1, 2)]
     balancer = Balancer(create_settings("", ""))
-    balancer.update(
-        create_state() | {"backends": [], "stage_backends": backends, "prefill_groups": pairs, "models": MODELS}
-    )
+    balancer.update(create_state(backends=[], stage_backends=backends, prefill_groups=pairs, models=MODELS))
     return balancer
 
 

@@ -32,9 +32,7 @@ def list_backends(*groups):
 @pytest.fixture
 def balancer():
     balancer = Balancer(create_settings("", ""))
-    balancer.update(
-        create_state() | {"backends": list_backends("s"), "stage_backends": list_backends("p", "d"), **ROUTES}
-    )
+    balancer.update(create_state(backends=list_backends("s"), stage_backends=list_backends("p", "d"), **ROUTES))
     return balancer
 
 
