@@ -5,11 +5,9 @@ import re
 import pytest
 
 from yrnode.cli.main import create_parser
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.init.host_names import expand_hosts
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import THIRD_VERSION
 
 FILE = "cluster: c\nnodes: {a: {address: 127.0.0.1}}\ngroups: {g: {model: m, ranks: {a: 1}}}\n"
 
@@ -58,7 +56,6 @@ def test_a_duration_means_the_same_everywhere(monkeypatch, text, seconds):
     cluster = parse_for_host(file)
     assert cluster.restarts.recovery_timeout == parse("drain", "--timeout", text).timeout == seconds
     assert {parse(name, "--since", text).since for name in ("events", "incidents", "availability")} == {1e6 - seconds}
-    assert bool(find_newer_settings(cluster, file, THIRD_VERSION, {})) == (seconds > 86400)
 
 
 @pytest.mark.parametrize(("word", "is_on"), [("yes", True), ("On", True), ('"true"', True), ("no", False)])
@@ -67,7 +64,6 @@ def test_a_boolean_means_the_same_everywhere(word, is_on):
     file = f"{FILE}datasystem: {word}\nrouter: {{node: a, kind: {kind}, relay: {word}}}"
     cluster = parse_for_host(file)
     assert cluster.datasystem.enabled == bool(cluster.router.relay) == is_on
-    assert list(find_newer_settings(cluster, file, THIRD_VERSION, {})) == ["the spelling of router.relay"]
 
 
 @pytest.mark.parametrize(("words", "seconds"), [("--drain g", 60), ("g --drain", 60), ("--drain 5min g", 300)])

@@ -6,8 +6,6 @@ import pytest
 
 from tests.config.test_config_faults import FILE, HEAD, PAIR
 from yrnode.config.load import parse_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
-from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
 from yrnode.programs import specs
 
 LARGER_PREFILL = """\
@@ -33,6 +31,3 @@ def test_a_rule_from_a_document_only_warns(line: str, text: str) -> None:
     assert warning.startswith(f"c.yaml:{line}")
     hosts = specs.create_hosts(file.cluster, list(file.cluster.nodes), {})
     assert {spec.group for host in hosts for spec in specs.build_specs(host)} >= file.cluster.groups.keys()
-    setting = f"this value of {line.split(': ')[1]}"
-    assert find_newer_settings(file.cluster, text, THIRD_VERSION, {}) == {setting: FOURTH_VERSION}
-    assert find_newer_settings(file.cluster, text, FOURTH_VERSION, {}) == {}

@@ -11,10 +11,8 @@ import pytest
 
 from yrnode.config import hccl, limits
 from yrnode.config.load import ClusterFile, parse_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.programs.base.spec.environment import expand_variables, expand_words
 from yrnode.store import codec
@@ -164,7 +162,7 @@ def test_a_stored_revision_is_not_refused_but_a_new_one_is(name: str, tmp_path: 
     revision = Revision(1, REFUSED[name][0]())
     assert renderer.parse_revision(revision).groups
     with pytest.raises(UsageError, match="more than"):
-        renderer.mark_reading(revision, [], "c.yaml")
+        renderer.interpret_text(revision, [], "c.yaml")
 
 
 def test_many_problems_end_with_the_first_hundred() -> None:
@@ -202,19 +200,3 @@ def test_groups_on_different_nodes_share_hccl_ports_when_those_have_run_out() ->
 def test_a_base_port_that_no_rank_gets_keeps_its_value() -> None:
     cluster = read(format_pairs(72, "env: {HCCL_HOST_SOCKET_PORT_RANGE: auto}")).cluster
     assert hccl.get_derived_base(cluster, "g71-2") == 61000 + 143 * 32
-
-
-@pytest.mark.parametrize(
-    ("text", "setting"),
-    [
-        (format_file(rest="#" * 300_000), "a file of more than 255 KB"),
-        (
-            format_file(f"args: {{a: &a [{repeat('1', 200)}], b: [{repeat('*a', 100)}]}}"),
-            "a file with more than 20,000 values",
-        ),
-        (format_pairs(72), "this number of groups that share nodes"),
-    ],
-    ids=["bytes", "values", "HCCL"],
-)
-def test_what_the_first_version_refuses_waits_for_its_last_node(text: str, setting: str) -> None:
-    assert list(find_newer_settings(read(text).cluster, text, FIRST_VERSION, {})) == [setting]

@@ -8,7 +8,6 @@ import pytest
 
 from yrnode.config.diff import diff_clusters
 from yrnode.config.load import parse_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import find_peer_port
 from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import UsageError
@@ -99,7 +98,3 @@ def test_the_kind_of_a_receiver_is_no_secret():
 
 def test_the_default_port_leaves_the_peer_api_its_own():
     assert find_peer_port(parse(f"{{{FILES}}}\netcd: {{tls: certs}}"), "n0") is not None
-
-
-def test_the_first_version_does_not_accept_it():
-    assert "notify" in find_newer_settings(parse(f"{{{FILES}}}"), write_file(f"{{{FILES}}}"), "0.1.0", {})

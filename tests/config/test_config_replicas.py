@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.config.stored_text import parse_stored
 from yrnode.config.load import ClusterFile, load_cluster, parse_cluster_file
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import RouterLayout
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
+from yrnode.model.revision import FIRST_READING, SECOND_READING
 
 BOTH = "kind: vllm-router, groups: [a, b]"
 
@@ -60,7 +61,7 @@ SLASH = "b and a serve two models, because vLLM keeps a trailing slash in the na
 PROXY = "script: /p.py, groups: [a, b]"
 
 
-def read_models(first: str, second: str, router: str, reading: str = SECOND_VERSION) -> ClusterFile:
+def read_models(first: str, second: str, router: str, stored_reading: str | None = None) -> ClusterFile:
     text = f"""cluster: c
 nodes: {{n0: {{address: 10.0.0.1}}, n1: {{address: 10.0.0.2}}}}
 groups:
@@ -68,16 +69,16 @@ groups:
   b: {{ranks: {{n1: 1}}, model: {second}}}
 router: {{node: n0, {router}}}
 """
-    return parse_cluster_file(text.encode(), "c.yaml", Path("/"), reading)
+    if stored_reading:
+        return parse_stored(text, stored_reading)
+    return parse_cluster_file(text.encode(), "c.yaml", Path("/"))
 
 
 @pytest.mark.parametrize("models", [("/m", "/m/"), ("/m/", "/m")])
-def test_a_text_that_is_valid_only_in_an_earlier_reading_keeps_it(models: tuple[str, str]) -> None:
-    found = read_models(*models, PROXY)
-    assert (found.reading, build_router_layout(found.cluster).replicas) == (FIRST_VERSION, ("a", "b"))
-    assert ["is still interpreted as in yrnode 0.1.0: its trailing slash" in line for line in found.warnings] == [
-        True
-    ]
+def test_only_a_stored_text_has_an_earlier_reading_in_which_it_is_valid(models: tuple[str, str]) -> None:
+    assert build_router_layout(read_models(*models, PROXY, FIRST_READING).cluster).replicas == ("a", "b")
+    with pytest.raises(UsageError, match=SLASH):
+        read_models(*models, PROXY)
 
 
 @pytest.mark.parametrize("models", [("org/m", "org/m/"), ("org/m/", "org/m")])
@@ -89,13 +90,12 @@ def test_the_sample_proxy_names_a_last_slash_as_the_difference(models: tuple[str
 
 @pytest.mark.parametrize("router", [BOTH, "script: /p.py, prefill: a, decode: b"])
 def test_a_valid_file_with_that_difference_gets_a_warning(router: str) -> None:
-    difference, change = read_models("/m", "/m/", router).warnings
+    (difference,) = read_models("/m", "/m/", router).warnings
     assert difference == f"c.yaml:5: groups.b.model: {SLASH}"
-    assert "yrnode 0.1.0 interprets it differently" in change
 
 
 @pytest.mark.parametrize(
-    ("second", "reading"), [("/m/, args: {served-model-name: /m}", SECOND_VERSION), ("/m/", FIRST_VERSION)]
+    ("second", "reading"), [("/m/, args: {served-model-name: /m}", SECOND_READING), ("/m/", FIRST_READING)]
 )
 def test_a_last_slash_that_is_not_served_leaves_them_replicas(second: str, reading: str) -> None:
     found = read_models("/m", second, PROXY, reading)

@@ -6,11 +6,9 @@ import re
 import pytest
 
 from yrnode.config.load import load_cluster
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.peers import list_peers
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION
 
 PREFILL = {"role": "producer", "kv_connector": {"mooncake": {}}}
 DECODE = {"role": "consumer", "kv_connector": {"mooncake": {}}}
@@ -29,7 +27,6 @@ P_D = {"prefill": "p", "decode": "d"}
 RELAY = {"kind": "relay"}
 WITH_SMALL = {"s": OTHER, "p": PREFILL, "d": DECODE}
 P_D_S = P_D | {"groups": ["s"]}
-BESIDE = "router.groups with a model beside prefill and decode"
 
 
 def nest(role, inner):
@@ -56,63 +53,56 @@ def load(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("groups", "router", "pools", "models", "newer"),
+    ("groups", "router", "pools", "models"),
     [
-        (TWO_ONE, PROXY | PQ_D, "pq d", "", "router.prefill as a list"),
-        (TWO_TWO, ROUTER | PQ_DE, "pq de", "", "groups.e.kv_connector.mooncake without peer"),
-        (TWO_TWO, COMMAND | PQ_DE, "pq de", "", "router.decode as a list"),
-        (TWO_TWO, LAYERWISE | PQ_DE, "p q d e", "", "router.kind: layerwise-proxy"),
-        (TWO_MODELS, ROUTER | PQ_DE, "p q d e", "pd qe", "router.decode as a list"),
+        (TWO_ONE, PROXY | PQ_D, "pq d", ""),
+        (TWO_TWO, ROUTER | PQ_DE, "pq de", ""),
+        (TWO_TWO, COMMAND | PQ_DE, "pq de", ""),
+        (TWO_TWO, LAYERWISE | PQ_DE, "p q d e", ""),
+        (TWO_MODELS, ROUTER | PQ_DE, "p q d e", "pd qe"),
         (
             {"p": PREFILL | {"peer": "d"}, "q": PREFILL | {"peer": "d"}, "d": DECODE | {"peer": "p"}},
             PROXY | PQ_D,
             "pq d",
             "",
-            "groups.q.peer, which names another peer itself",
         ),
-        ({"p": {}, "d": {}}, PROXY | {"prefill": ["p"], "decode": "d"}, "p d", "", "router.prefill as a list"),
-        ({"p": {}, "d": OTHER}, PROXY | P_D, "p d", "", None),
+        ({"p": {}, "d": {}}, PROXY | {"prefill": ["p"], "decode": "d"}, "p d", ""),
+        ({"p": {}, "d": OTHER}, PROXY | P_D, "p d", ""),
         (
             {"p": nest("kv_producer", "kv_both") | {"role": "producer"}, "d": nest("kv_consumer", "kv_consumer")},
             PROXY | P_D,
             "p d",
             "",
-            "groups.p: several roles in kv-transfer-config",
         ),
-        ({"x": ENCODER, "y": ENCODER, "a": {}}, COMMAND | {"groups": list("xya")}, "xy a", "", None),
-        ({"x": ENCODER, "y": ENCODER}, COMMAND | {"groups": list("xy")}, "xy", "", None),
+        ({"x": ENCODER, "y": ENCODER, "a": {}}, COMMAND | {"groups": list("xya")}, "xy a", ""),
+        ({"x": ENCODER, "y": ENCODER}, COMMAND | {"groups": list("xy")}, "xy", ""),
         (
             {"x": ENCODER | OTHER, "p": {}, "d": {}},
             COMMAND | P_D | {"groups": ["x"]},
             "p d x",
             "",
-            "router.groups beside prefill and decode",
         ),
         (
             {"a": {}, "b": OTHER | {"args": {"api-key": "k"}, "restart_with": ["a"]}, "c": {}},
             ROUTER | {"groups": list("abc")},
             "ac b",
             "ac b",
-            "router.groups with several models",
         ),
-        (WITH_SMALL | {"t": OTHER}, RELAY | P_D | {"groups": ["s", "t"]}, "p d st", "pd st", BESIDE),
-        (TWO_MODELS | {"s": {"model": "s"}}, RELAY | PQ_DE | {"groups": ["s"]}, "p q d e s", "pd qe s", BESIDE),
+        (WITH_SMALL | {"t": OTHER}, RELAY | P_D | {"groups": ["s", "t"]}, "p d st", "pd st"),
+        (TWO_MODELS | {"s": {"model": "s"}}, RELAY | PQ_DE | {"groups": ["s"]}, "p q d e s", "pd qe s"),
         (
             WITH_SMALL | {"d": DECODE | {"args": {"served-model-name": ["m", "alias"]}}},
             RELAY | P_D_S,
             "p d s",
             "pd s",
-            BESIDE,
         ),
     ],
 )
-def test_a_request_needs_one_group_of_each_pool(load, tmp_path, groups, router, pools, models, newer):
+def test_a_request_needs_one_group_of_each_pool(load, groups, router, pools, models):
     cluster = load(groups, router)
     layout = build_router_layout(cluster)
     assert " ".join(map("".join, layout.pools)) == pools
     assert " ".join(map("".join, layout.models)) == models
-    found = find_newer_settings(cluster, (tmp_path / "c.yaml").read_text(), FIRST_VERSION, {})
-    assert newer in found if newer else not found
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.node.revisions.two_revisions import RENDERER, Edits, load
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import KEEPALIVED, ROUTER
 from yrnode.model.rendered import RenderedRevision
@@ -33,12 +32,6 @@ SHARED: Edits = {**SEVERAL, "router.address": "10.0.0.100"}
 def test_mistakes_are_named(edits: Edits, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         load(1, edits)
-
-
-def test_an_earlier_version_gets_no_such_revision() -> None:
-    loaded = load(1, {**SHARED, "bin.nft": "nft"})
-    found = find_newer_settings(loaded.cluster, loaded.revision.text, "0.1.0", {})
-    assert found.keys() >= {"router.nodes", "router.address", "bin.nft"}
 
 
 def render_both(old: Edits, new: Edits) -> tuple[RenderedRevision, RenderedRevision]:

@@ -12,7 +12,6 @@ from tests.node.revisions.two_revisions import Edits, load
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters
 from yrnode.config.layout import list_etcd_nodes
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.replacements import (
     apply_replacements,
     build_spare_settings,
@@ -58,11 +57,6 @@ def test_a_wrong_spare_is_one_line(edits: Edits, problem: str) -> None:
     with pytest.raises(UsageError) as error:
         load(1, SPARE, edits)
     assert [problem in line for line in error.value.lines] == [True]
-
-
-def test_spares_need_the_second_version() -> None:
-    loaded = load(1, SPARE)
-    assert find_newer_settings(loaded.cluster, loaded.revision.text, "0.1.0", {})["spares"] == "0.2.0"
 
 
 def describe_roles(node: str, address: str) -> dict[str, Any]:

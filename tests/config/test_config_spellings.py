@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.config.stored_text import parse_stored
 from yrnode.config.load import ClusterFile, parse_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.vllm_switches import ON_BY_DEFAULT
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
+from yrnode.model.revision import FIRST_READING, SECOND_READING
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.specs import build_specs
 
@@ -43,9 +43,11 @@ NAME, FLAG, VARIABLE, LAST = "served-model-name: glm-5", "seed: 1", "A: 1", "asc
 ENV = {"PATH": "/nonexistent", "LD_LIBRARY_PATH": "/before"}
 
 
-def read(old: str, new: str, reading: str = READINGS[-1]) -> ClusterFile:
+def read(old: str, new: str, stored_reading: str | None = None) -> ClusterFile:
     assert old in FILE
-    return parse_cluster_file(FILE.replace(old, new).encode(), "c.yaml", Path("/etc"), reading)
+    if stored_reading:
+        return parse_stored(FILE.replace(old, new), stored_reading, base=Path("/etc"))
+    return parse_cluster_file(FILE.replace(old, new).encode(), "c.yaml", Path("/etc"))
 
 
 def render(found: ClusterFile) -> dict[str, object]:
@@ -63,7 +65,7 @@ def find_line(old: str) -> int:
     return FILE[: FILE.index(old)].count("\n") + 1
 
 
-REJECTED_BY_THE_FIRST_VERSION = [
+SPELLINGS = [
     *(("500GB", size, "500GB") for size in ("500G", "500gb", "500 GB", "500g", "500Gi", "500 gib", "512000m")),
     *(("90m", time, "90m") for time in ("90min", "90 m", "1h30m", "1.5 hours", "5400S", "1h 30min")),
     *(("port: 1025", port, "port: 1025") for port in ("port:\t1025", "port: 1025\t", "port: 1025\t# 端口")),
@@ -101,37 +103,23 @@ RUN_OTHERWISE_IN_THE_FIRST_READING = [
     (LAST, f"{LAST}env: {{B: True}}", f"{LAST}env: {{B: 'True'}}"),
     ("10.0.0.2}", "10.0.0.2, env: {B: True}}", "10.0.0.2, env: {B: 'True'}}"),
 ]
-MISREAD_BY_THE_FIRST_VERSION = REJECTED_BY_VLLM_IN_THE_FIRST_READING + RUN_OTHERWISE_IN_THE_FIRST_READING
+MISREAD_IN_THE_FIRST_READING = REJECTED_BY_VLLM_IN_THE_FIRST_READING + RUN_OTHERWISE_IN_THE_FIRST_READING
 
 
-@pytest.mark.parametrize(("old", "written", "clean"), REJECTED_BY_THE_FIRST_VERSION + MISREAD_BY_THE_FIRST_VERSION)
+@pytest.mark.parametrize(("old", "written", "clean"), SPELLINGS + MISREAD_IN_THE_FIRST_READING)
 def test_an_ordinary_spelling_gives_the_clean_result(old: str, written: str, clean: str) -> None:
     found = read(old, written)
     assert render(found) == render(read(old, clean))
-    assert read(old, clean).warnings == ()
-    has_run = (old, written, clean) in RUN_OTHERWISE_IN_THE_FIRST_READING
-    assert ["yrnode 0.1.0 interprets it differently" in warning for warning in found.warnings] == [True] * has_run
+    assert read(old, clean).warnings == found.warnings == ()
 
 
-@pytest.mark.parametrize(
-    ("old", "written"), [row[:2] for row in REJECTED_BY_THE_FIRST_VERSION] + [("npu-1", "NPU-01"), ("\n", "\r\r\n")]
-)
-def test_a_new_spelling_waits_for_all_nodes(old: str, written: str) -> None:
-    found = read(old, written)
-    assert set(find_newer_settings(found.cluster, found.text, FIRST_VERSION, {}).values()) == {SECOND_VERSION}
-
-
-@pytest.mark.parametrize(("old", "written", "clean"), MISREAD_BY_THE_FIRST_VERSION)
-def test_the_first_reading_differs_and_has_a_warning(old: str, written: str, clean: str) -> None:
-    first = read(old, written, FIRST_VERSION)
+@pytest.mark.parametrize(("old", "written", "clean"), MISREAD_IN_THE_FIRST_READING)
+def test_the_first_reading_differs(old: str, written: str, clean: str) -> None:
+    first = read(old, written, FIRST_READING)
     second = read(old, written)
-    (warning,) = first.warnings
-    assert warning.startswith(f"c.yaml:{find_line(old) + written.count(chr(10))}: ")
-    assert "is still interpreted as in yrnode 0.1.0" in warning
-    assert (first.reading, second.reading) == (FIRST_VERSION, SECOND_VERSION)
+    assert (first.reading, second.reading) == (FIRST_READING, SECOND_READING)
     assert render(first) != render(second)
-    assert find_newer_settings(first.cluster, first.text, FIRST_VERSION, {}) == {}
-    assert read(old, clean).reading == FIRST_VERSION
+    assert read(old, clean).reading == FIRST_READING
 
 
 @pytest.mark.parametrize("encoding", ["gbk", "gb18030", "utf-16", "utf-8-sig"])
@@ -157,19 +145,10 @@ def test_the_datasystem_can_be_switched_off_with_no() -> None:
     assert not parse_cluster_file(text.encode(), "c.yaml", Path("/")).cluster.datasystem.enabled
 
 
-@pytest.mark.parametrize(("reading", "model"), [(FIRST_VERSION, "/models/glm"), (SECOND_VERSION, "/models/glm/")])
+@pytest.mark.parametrize(("reading", "model"), [(FIRST_READING, "/models/glm"), (SECOND_READING, "/models/glm/")])
 def test_the_last_slash_of_a_model(reading: str, model: str) -> None:
     found = read("/models/glm", "/models/glm/", reading)
     assert (found.cluster.groups["serve"].model, found.reading) == (model, reading)
-
-
-def test_a_last_slash_gets_a_warning_only_if_clients_see_it() -> None:
-    assert read("/models/glm", "/models/glm/").warnings == ()
-    (warning,) = read(f"/models/glm\n    args:\n      {NAME}", "/models/glm/\n    args:").warnings
-    assert (
-        "model: yrnode 0.1.0 interprets it differently: its trailing slash is removed, also from the name in"
-        in warning
-    )
 
 
 CACHING = "enable-prefix-caching"
@@ -244,7 +223,7 @@ def test_a_doubtful_value_stays_and_gets_a_warning(old: str, written: str, cause
     line = find_line(old) + (0 if written.startswith(">") else written.count("\n"))
     assert warning.startswith(f"c.yaml:{line}: ")
     assert cause in warning
-    assert render(found) == render(read(old, written, FIRST_VERSION))
+    assert render(found) == render(read(old, written, FIRST_READING))
     assert "hush" not in warning.lower() or "：" in written
 
 
@@ -262,7 +241,7 @@ def test_a_doubtful_value_stays_and_gets_a_warning(old: str, written: str, cause
 )
 def test_a_clear_value_gets_no_warning(old: str, written: str) -> None:
     found = read(old, written)
-    assert (found.warnings, found.reading) == ((), FIRST_VERSION)
+    assert (found.warnings, found.reading) == ((), FIRST_READING)
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.config.stored_text import parse_stored
 from tests.config.test_config_every_key import KEYS, document
 from tests.support.pages import ROOT
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.load import parse_cluster_file, read_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.yaml import format_key_path, parse_yaml
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION, THIRD_VERSION
+from yrnode.model.revision import FIRST_READING, SECOND_READING, THIRD_READING
 
 HEAD = "cluster: c\nnodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}\n"
 GROUPS = "groups: {g: {model: /m, ranks: {n0: 1, n1: 1}}}\n"
@@ -26,8 +26,10 @@ COMMANDS = (
 )
 
 
-def read(text, reading=READINGS[-1]):
-    return parse_cluster_file((HEAD + text).encode(), "c.yaml", Path("/"), reading)
+def read(text, stored_reading=None):
+    if stored_reading:
+        return parse_stored(HEAD + text, stored_reading)
+    return parse_cluster_file((HEAD + text).encode(), "c.yaml", Path("/"))
 
 
 def list_forms(schema):
@@ -127,18 +129,14 @@ def list_word_lists(reading):
 
 
 def test_words_stay_as_they_are_written():
-    found, lists = list_word_lists(THIRD_VERSION)
-    assert (found.reading, lists) == (THIRD_VERSION, {"prog True FALSE true yes 1.10 010 0x1F 1e3"})
-    assert ["yrnode 0.2.0 interprets it differently" in warning for warning in found.warnings] == [True] * 8
-    assert find_newer_settings(found.cluster, found.text, SECOND_VERSION, {}) == {
-        f"a number or boolean without quotes in {key}": THIRD_VERSION for key in ("router.argv", "bin.vllm")
-    }
+    found, lists = list_word_lists(None)
+    assert (found.reading, lists) == (THIRD_READING, {"prog True FALSE true yes 1.10 010 0x1F 1e3"})
+    assert found.warnings == ()
 
 
-def test_an_earlier_reading_has_lower_case_and_says_so():
-    found, lists = list_word_lists(SECOND_VERSION)
-    assert (found.reading, lists) == (FIRST_VERSION, {"prog true false true yes 1.10 010 0x1F 1e3"})
-    assert ["is still interpreted as in yrnode 0.2.0" in warning for warning in found.warnings] == [True] * 8
+def test_an_earlier_reading_has_lower_case():
+    found, lists = list_word_lists(SECOND_READING)
+    assert (found.reading, lists) == (FIRST_READING, {"prog true false true yes 1.10 010 0x1F 1e3"})
 
 
 def read_group(keys):

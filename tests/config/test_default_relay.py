@@ -5,12 +5,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster_file import REMOVED, ClusterFile
-from yrnode.config.entry_access import guards_first_router, inherit_guard
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.router import RELAY_IS_REQUIRED
 from yrnode.model.errors import UsageError
-from yrnode.model.revision import Revision
-from yrnode.model.versions import FIRST_VERSION, RELAY_READING
+from yrnode.model.revision import FIRST_READING, RELAY_READING, Revision
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.startup import keep_reading
@@ -41,13 +39,13 @@ def parse(changes):
     return parse_cluster_file(str(BASE.changed(changes)).encode(), "file", Path("/"))
 
 
-def apply(changes, *known, **options):
+def apply(changes, *known):
     new = Revision(len(known) + 1, str(BASE.changed(changes)))
-    return RENDERER.mark_reading(new, [revision.id for revision in known], "file", **options)
+    return RENDERER.interpret_text(new, known, "file")
 
 
 def store_as_earlier(changes):
-    return Revision(1, str(BASE.changed(changes)), version="0.6.0", reading=FIRST_VERSION)
+    return Revision(1, str(BASE.changed(changes)), version="0.6.0", reading=FIRST_READING)
 
 
 def get_router(revision):
@@ -106,28 +104,9 @@ def test_a_written_port_is_not_moved():
         apply({**LAYERWISE, "router.relay.router_port": 8001})
 
 
-@pytest.mark.parametrize(
-    ("changes", "is_guarded"),
-    [
-        ({}, True),
-        (VLLM_ROUTER, True),
-        (COMMAND | STAGES, True),
-        ({**PROXY, "router.relay": True}, True),
-        (PROXY, False),
-        (LAYERWISE, False),
-        (VLLM_ROUTER | STAGES, False),
-        ({**VLLM_ROUTER, "router.args.api-key": "k"}, False),
-        ({**VLLM_ROUTER, "router.args.api-key-validation-urls": "http://keys"}, False),
-    ],
-)
-def test_an_added_relay_demands_no_key_that_the_router_would_not_demand(changes, is_guarded):
-    cluster = parse(changes).cluster
-    assert guards_first_router(cluster) == is_guarded
-    assert inherit_guard([parse({"router": REMOVED}).cluster], cluster, was_default=True) == is_guarded
-
-
-def test_an_endpoint_stays_guarded_when_the_needless_key_is_removed():
-    assert inherit_guard([parse({**PROXY, "router.relay": True}).cluster], parse(PROXY).cluster, was_default=True)
+@pytest.mark.parametrize("changes", [{}, PROXY, VLLM_ROUTER, LAYERWISE, VLLM_ROUTER | STAGES])
+def test_the_relay_of_a_new_file_guards_the_entry(changes):
+    assert not get_router(apply(changes)).is_open
 
 
 # Delete in 0.8.0: the tests below.
@@ -144,15 +123,12 @@ def test_a_stored_text_keeps_its_router_without_the_relay(router, more, tmp_path
 
 
 @each_known_router
-@pytest.mark.parametrize("latest", [{}, {"latest": FIRST_VERSION}])
-def test_an_edit_brings_the_relay_for_good(router, latest):
+def test_an_edit_brings_the_relay_for_good(router):
     stored = store_as_earlier(router)
     changes = {**router, "env.A": "1"}
-    edited = apply(changes, stored, **latest)
-    assert get_router(edited).has_added_relay
-    assert apply(changes, stored, edited, **latest).reading == edited.reading == RELAY_READING
-    old, new = (RENDERER.parse_text(revision, "file") for revision in (stored, edited))
-    assert not inherit_guard([old], new, was_default=True)
+    edited = apply(changes, stored)
+    assert not get_router(edited).is_bare
+    assert apply(changes, stored, edited).reading == edited.reading == RELAY_READING
 
 
 @pytest.mark.parametrize(("more", "problem"), [(OFF, "cannot be off"), (NAMED_RELAY, "has the name relay")])
@@ -162,4 +138,4 @@ def test_an_edit_does_not_fall_back_to_a_router_without_the_relay(more, problem)
 
 
 def test_a_text_that_names_its_relay_keeps_the_id_that_earlier_nodes_compute():
-    assert apply({**PROXY, "router.relay": True}).reading == FIRST_VERSION
+    assert apply({**PROXY, "router.relay": True}).reading == FIRST_READING

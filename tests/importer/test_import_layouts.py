@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from yrnode.cli.main import main
-from yrnode.config.entry_access import guards_first_router
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.yaml import parse_yaml
 from yrnode.importer.cluster_file import import_scripts
@@ -224,9 +223,8 @@ def test_the_relay_is_put_in_front_of_prefill_and_decode(
     file = convert(files)
     assert file["router"]["script"] == proxy.split()[1]
     cluster = parse_cluster_file(file["text"].encode(), "file", Path("/")).cluster
-    assert cluster.router.has_added_relay
+    assert cluster.router.relay is not None
     assert cluster.router.own_port == own_port
-    assert not guards_first_router(cluster)
     assert import_scripts(list(files), None).next_steps[-1].partition("set kind: relay, and remove ")[2] == unused
 
 

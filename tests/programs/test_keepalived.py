@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from tests.config.stored_text import parse_stored
 from tests.support import netns
 from tests.support.several_routers import ADDRESS, find_programs
 from tests.support.waiting import wait_until
@@ -43,7 +44,7 @@ def test_a_name_that_the_files_cannot_express_is_reported_with_its_key(tmp_path,
     with pytest.raises(UsageError, match=f"{key}: it has"):
         parse_cluster_file(content, "file", tmp_path)
 
-    stored = parse_cluster_file(content, "revision", tmp_path, is_stored=True).cluster
+    stored = parse_stored(content.decode(), base=tmp_path).cluster
     host = Host(stored, "n0", {}, {}, stored.nodes["n0"].nic)
     [found] = check_keepalived(PreflightContext(host, ()))
     assert (found.severity.value, found.message.partition(": ")[0]) == ("blocker", key)

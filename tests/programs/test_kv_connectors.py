@@ -11,7 +11,6 @@ import pytest
 from tests.programs.conftest import HostOf, by_name, flags
 from tests.support.rendering import compute_group_digest
 from yrnode.config.load import parse_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.spec import rank_spec
@@ -177,11 +176,10 @@ def test_further_keys_go_to_the_top_of_the_json(create_host: HostOf, parts: str)
     assert found == {**without, "kv_load_failure_policy": "recompute"}
 
 
-def test_further_keys_need_a_rollout_and_the_fourth_version(create_host: HostOf) -> None:
+def test_further_keys_need_a_rollout(create_host: HostOf) -> None:
     texts = [PD.format(p=p, d=MOONCAKE) for p in (MOONCAKE, f"{MOONCAKE}, {POLICY}")]
     old, new = (create_host(text).cluster for text in texts)
     assert compute_group_digest(old, "p") != compute_group_digest(new, "p")
-    assert find_newer_settings(new, texts[1], "0.3.0", {}) == {"groups.p.kv_connector.extra": "0.4.0"}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import pytest
 
 from tests.programs.conftest import by_name, flags
 from yrnode.config import layout
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.errors import UsageError
 from yrnode.node.coordination.node_prober import list_group_ports
@@ -208,12 +207,3 @@ def test_a_contradiction_is_one_line(create_host, group, keys, problem):
         create_host(write_file(group, **keys))
     (line,) = str(raised.value).splitlines()
     assert problem in line
-
-
-@pytest.mark.parametrize(
-    ("group", "setting"),
-    [(SPLIT, "nodes_per_rank"), (HYBRID, "mode: hybrid"), ({"ranks": TWO, "per_rank": {"0": {}}}, "per_rank")],
-)
-def test_the_first_version_lacks_these_keys(create_host, group, setting):
-    text = write_file(group)
-    assert list(find_newer_settings(create_host(text).cluster, text, "0.1.0", {})) == [f"groups.serve.{setting}"]

@@ -7,18 +7,14 @@ import pytest
 
 from tests.node.revisions.two_revisions import RENDERER, TwoRevisions, load
 from yrnode.api.config_status import build_config_status
-from yrnode.compat.migration.state_dir import BACKUP_DIR
-from yrnode.config.entry_access import inherit_guard
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.model.cluster import Fence, NodeRegistration
 from yrnode.model.errors import UsageError
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.redaction import Redactor
-from yrnode.model.revision import Revision, RolloutState
+from yrnode.model.revision import RolloutState
 from yrnode.model.routing import RouterStatus
 from yrnode.node.detectors import run_detectors
-from yrnode.node.revisions.files import RevisionFiles
-from yrnode.node.revisions.startup import guards_by_default
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.known_secrets import KnownSecrets
@@ -50,9 +46,9 @@ def read_keys(two):
     return {name: (group["keys"], group["next_keys"]) for name, group in read_rules(two)["groups"].items()}
 
 
-def list_warnings(loaded, *, is_new=True):
+def list_warnings(loaded):
     host = RENDERER.create_host(loaded, loaded.cluster)
-    findings = check_entry(PreflightContext(host, build_specs(host), False), guards_by_default=is_new)
+    findings = check_entry(PreflightContext(host, build_specs(host), False))
     return [finding.message for finding in findings]
 
 
@@ -208,29 +204,10 @@ def test_the_credential_of_a_node_is_redacted():
     ],
 )
 def test_an_entry_that_was_open_stays_so_with_a_warning(is_new, edits, is_guarded, warns):
-    two = TwoRevisions({}, OLD | edits)
-    current = replace(two.loaded[1], revision=replace(two.loaded[1].revision, guards_entry=is_new))
-    rendered = {each.revision.id: RENDERER.render_revision(each, current) for each in two.loaded}
-    two.state.revisions = replace(two.state.revisions, rendered=rendered)
+    two = TwoRevisions({}, OLD | edits, guards_entry=is_new)
     assert read_rules(two)["is_guarded"] == is_guarded
     assert [n["kind"] for n in build_config_status(two.create_snapshot())["notices"]] == ["open-entry"] * warns
-    assert len(list_warnings(current, is_new=is_new)) == warns
-
-
-@pytest.mark.parametrize(
-    ("before", "was_default", "is_default"),
-    [({}, True, True), ({}, False, False), (COMMAND, True, False), ({"router": None}, False, True)],
-)
-def test_no_revision_closes_an_open_entry_by_default(before, was_default, is_default):
-    assert inherit_guard([load(1, before).cluster], load(2).cluster, was_default=was_default) == is_default
-
-
-def test_the_state_of_a_node_shows_whether_its_cluster_is_new(tmp_path):
-    (tmp_path / "first format" / BACKUP_DIR).mkdir(parents=True)
-    RevisionFiles(tmp_path / "earlier").save_text(Revision(1, ""))
-    RevisionFiles(tmp_path / "guarded").save_text(Revision(1, "", guards_entry=True))
-    names = ("first format", "earlier", "guarded", "empty")
-    assert [name for name in names if guards_by_default(tmp_path / name, load(1).cluster)] == ["guarded", "empty"]
+    assert len(list_warnings(two.loaded[1])) == warns
 
 
 def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():

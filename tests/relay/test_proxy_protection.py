@@ -15,10 +15,9 @@ from tests.support.streams import CHAT, TEXT
 from tests.support.waiting import until
 from yrnode.api.config_status import build_config_status
 from yrnode.cli.main import main
-from yrnode.config.proxy_hazards import BARE_PROXY
+from yrnode.config.bare_proxy import BARE_PROXY
 from yrnode.injected.middleware import marks, switch
 from yrnode.injected.middleware.middleware import Resumption
-from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
 from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.relay import state_updates
 
@@ -183,16 +182,10 @@ RELAY = {"router.relay.router_port": 8001}
 LAYERWISE = {"router.kind": "layerwise-proxy"}
 SCHEDULER = {"recompute_scheduler_enable": True}
 RECOMPUTE = {"groups.green.args.additional-config": SCHEDULER}
-NESTED = {"groups.green.args.additional-config": json.dumps({"scheduler_config": SCHEDULER})}
 
 
 def list_notices(two):
     return [notice["kind"] for notice in build_config_status(two.create_snapshot())["notices"]]
-
-
-def start_decode_as(two, version):
-    cluster = two.state.cluster
-    two.state.cluster = cluster.with_record("green", replace(cluster.records["green"].record, started_as=version), 2)
 
 
 @pytest.mark.parametrize(
@@ -209,23 +202,12 @@ def start_decode_as(two, version):
 )
 def test_check_and_the_status_warn_alike(settings, expected):
     two = TwoRevisions({}, settings)
-    start_decode_as(two, FIFTH_VERSION)
     assert list_notices(two) == expected
     assert [finding.severity.value for finding in check_proxy(two.loaded[1].cluster)] == ["warning"] * len(expected)
 
 
-@pytest.mark.parametrize(
-    ("scheduler", "expected"), [({}, []), (RECOMPUTE, ["unprotected-decode"]), (NESTED, ["unprotected-decode"])]
-)
-def test_the_status_names_a_decode_group_of_an_earlier_version(scheduler, expected):
-    two = TwoRevisions({}, PROXY | scheduler)
-    start_decode_as(two, FOURTH_VERSION)
-    assert list_notices(two) == expected
-
-
 def test_a_warning_lasts_until_the_router_is_rolled_out():
     two = TwoRevisions(RELAY, COMMAND | RECOMPUTE)
-    start_decode_as(two, FIFTH_VERSION)
     assert set(list_notices(two)) == {"pending", "bare-proxy"}
     two.state.revisions = replace(two.state.revisions, router_revision=two.new)
     assert set(list_notices(two)) == {"pending"}

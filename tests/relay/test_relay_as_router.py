@@ -14,7 +14,6 @@ from tests.support.routed_node import running, two_replicas
 from tests.support.steady_client import SteadyClient
 from tests.support.waiting import wait_until
 from yrnode.config.layout import list_backends
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import UsageError
 from yrnode.model.incident import NodeHealth
@@ -22,7 +21,6 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
 from yrnode.model.routing import Desired, DesiredBackend
 from yrnode.model.snapshot import NodeView
-from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.routing.router_access import list_lagging_routers, list_live_clients
 from yrnode.policy.revisions.rollout_plan import plan_rollout
@@ -62,12 +60,6 @@ def test_what_does_not_fit_gets_one_line(edits, text):
     with pytest.raises(UsageError, match=text) as error:
         load(1, KIND, edits)
     assert len(error.value.lines) == 1
-
-
-def test_it_needs_the_new_version_on_all_nodes():
-    loaded = load(1, KIND)
-    newer = find_newer_settings(loaded.cluster, loaded.revision.text, THIRD_VERSION, {})
-    assert newer == {"router.kind: relay": FOURTH_VERSION}
 
 
 @pytest.mark.parametrize(

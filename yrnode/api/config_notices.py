@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
+from yrnode.config.bare_proxy import BARE_PROXY, BARE_PROXY_ADVICE
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER
-from yrnode.config.proxy_hazards import BARE_PROXY, BARE_PROXY_ADVICE
+from yrnode.config.router import CLOSING, OPEN_ENTRY
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import RejectingSettings
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.rendered import ProxyHazards
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions.report import REPLACED_MOUNTS
 from yrnode.policy.spares.automatic import STOPPED_SPARE
@@ -69,16 +68,7 @@ NOTICES = {
         "{nodes} can be switched off: not in revision {current}, and no longer used; run this only there",
         "systemctl disable --now yrnode",
     ),
-    "router-breaker": (
-        "the router on {nodes} still has its circuit breaker on, so a few bad requests can block all clients; "
-        "restart it there",
-        "yrnode restart router",
-    ),
     "bare-proxy": (f"{BARE_PROXY}; {BARE_PROXY_ADVICE}",),
-    "unprotected-decode": (
-        "a preemption on {groups} can give a wrong response with status 200, because the ranks lack the relay's "
-        "present middleware; roll out each group, or restart it if no rollout is pending",
-    ),
     "replaced-mounts": (REPLACED_MOUNTS,),
     "old-key": ("the previous API key still works until the rollout of {groups}",),
     "no-key": ("requests without an API key still pass until the rollout of {groups}",),
@@ -98,18 +88,14 @@ NOTICES = {
     "open-entry": (f"{OPEN_ENTRY}; {CLOSING}",),
 }
 """The text and then the commands for each kind of notice, the most urgent kind first."""
-_ONLY_ON_NODES = ("unapplied", "unused", "router-breaker")
+_ONLY_ON_NODES = ("unapplied", "unused")
 """The notices whose commands do harm on any other node, or show another file."""
 
 
-def list_config_notices(
-    config: ConfigJson, node: str, apply_command: str, earlier_routers: Sequence[str]
-) -> list[NoticeJson]:
+def list_config_notices(config: ConfigJson, node: str, apply_command: str) -> list[NoticeJson]:
     """Return the notices about the configuration, in the order of their kinds.
 
     `node`: this one. `apply_command`: how a correction of the file begins here.
-
-    `earlier_routers`: the nodes whose router still runs with the command of an earlier version.
     """
     # Nodes of a target with the same text share a notice.
     found = (
@@ -117,7 +103,6 @@ def list_config_notices(
         _describe_images(config),
         *_list_spare_notices(config["spares"]),
         *(_describe_target(target, config) for target in config["targets"]),
-        _create_notice("router-breaker", {}, [], earlier_routers) if earlier_routers else None,
     )
     notices = {notice["text"]: notice for notice in found if notice}
     for notice in notices.values():
@@ -137,13 +122,8 @@ def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> Noti
     return notice
 
 
-def describe_proxy_hazards(hazards: ProxyHazards, unprotected_groups: Sequence[str]) -> Iterator[NoticeJson]:
-    """Yield the notices about the risks of a proxy. `hazards`: those of the revision that the router runs."""
-    values = {"groups": _name_nodes(unprotected_groups)}
-    if hazards.lacks_relay:
-        yield _create_notice("bare-proxy", {}, [])
-    elif unprotected_groups:
-        yield _create_notice("unprotected-decode", values, [])
+def describe_bare_proxy() -> NoticeJson:
+    return _create_notice("bare-proxy", {}, [])
 
 
 def describe_outdated_keys(keys_by_group: Mapping[str, Sequence[str]]) -> list[NoticeJson]:
@@ -245,7 +225,7 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
         kind = f"flags-{flags['result']}"
         reason = flags["detail"]
         values["node"] = flags["node"]
-        # A later version on that node may have another result.
+        # A node with a later version may report another result.
         kind = kind if kind in NOTICES else "flags-not-checked"
     elif target["tier"] == Tier.CACHE.value and [change["key"] for change in target["changes"]] == ["etcd.nodes"]:
         kind = "etcd-members"

@@ -6,19 +6,19 @@ import math
 from typing import TYPE_CHECKING
 
 from yrnode.api.config_notices import (
+    describe_bare_proxy,
     describe_lossy_etcd,
     describe_only_exits,
     describe_open_entry,
     describe_open_etcd,
     describe_outdated_keys,
-    describe_proxy_hazards,
     describe_rejecting_settings,
     describe_replaced_mounts,
     list_config_notices,
 )
 from yrnode.config.diff import format_config_change
 from yrnode.explain.incidents.commands import choose_apply_command
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import get_number
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
@@ -43,7 +43,6 @@ from yrnode.policy.revisions.rollout_plan import (
 )
 from yrnode.policy.revisions.start_request import list_unapplied_notes
 from yrnode.policy.routing.api_keys import find_outdated_keys
-from yrnode.policy.routing.preemptions import list_unprotected_groups
 from yrnode.policy.spares import automatic
 
 if TYPE_CHECKING:
@@ -79,14 +78,9 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         "spares": _build_spares_status(snapshot),
         "notices": [],
     }
-    routers = {node: report.components.get(ROUTER) for node, report in reports.items()}
-    earlier_routers = sorted(node for node, router in routers.items() if router and router.has_earlier_command)
-    config["notices"] = list_config_notices(
-        config, snapshot.node_name, choose_apply_command(snapshot), earlier_routers
-    )
-    if revisions.of_router:
-        hazards = revisions.of_router.proxy_hazards
-        config["notices"] += describe_proxy_hazards(hazards, list_unprotected_groups(snapshot))
+    config["notices"] = list_config_notices(config, snapshot.node_name, choose_apply_command(snapshot))
+    if revisions.of_router and revisions.of_router.has_bare_proxy:
+        config["notices"].append(describe_bare_proxy())
     config["notices"] += describe_replaced_mounts(find_replaced_mounts(snapshot))
     config["notices"] += describe_outdated_keys(find_outdated_keys(snapshot))
     healths = (node.health for node in list_present_routers(snapshot).values())

@@ -102,8 +102,7 @@ def _build_request(args: argparse.Namespace) -> dict[str, Any]:
 def _format_comparison(result: ComparedFileJson) -> list[str]:
     compared = result["compared"]
     changes = format_changes(result["changes"])
-    # A daemon of version 0.1.0 reports neither warnings nor an older revision.
-    warnings = [f"  {sanitize_text(warning)}" for warning in result.get("warnings", ())]
+    warnings = [f"  {sanitize_text(warning)}" for warning in result["warnings"]]
     if not result["changed"]:
         return [f"no change: {result['file']} equals revision {result['revision']}, the current one", *warnings]
     if compared is None:
@@ -112,7 +111,7 @@ def _format_comparison(result: ComparedFileJson) -> list[str]:
     origin = f"applied by {compared['applied_by']}, {age} ago"
     title = f"{result['file']}, compared with revision {compared['number']} ({origin}):"
     lines = [title, *(changes or ["  no value has changed"]), *warnings]
-    if older := result.get("older_revision"):
+    if older := result["older_revision"]:
         age = f"this file is revision {older}, older than the current one"
         advice = "For the current text, with its secrets redacted, run: yrnode config show"
         lines.append(f"{age}: it undoes the later changes. {advice}")
@@ -134,6 +133,6 @@ def _format_answers(result: AppliedFileJson, targets: list[TargetJson]) -> list[
         )
     if rejected:
         return [title, *lines, "Nothing was restarted. Correct that on the node, or apply a corrected file."]
-    due = (target for target in targets if target["pending"] and not target.get("fenced_nodes"))
+    due = (target for target in targets if target["pending"] and not target["fenced_nodes"])
     pending = " ".join(dict.fromkeys(target["name"] for target in due))
     return [f"{title} Next: yrnode rollout {pending}" if pending else title, *lines]

@@ -15,15 +15,12 @@ from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
-from yrnode.config.entry_access import inherit_guard
 from yrnode.config.etcd_access import describe_opening
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest
-from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
-from yrnode.node.operator.apply import reject_fixed_changes, reject_redacted_secrets
-from yrnode.node.persisted_state import PersistedState
+from yrnode.node.operator.apply import reject_closed_entry, reject_fixed_changes, reject_redacted_secrets
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
@@ -55,15 +52,17 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
     )
-    known = [current.id, *RevisionFiles(renderer.state_dir).list_ids()]
-    revision = renderer.mark_reading(revision, known, file, _choose_latest_reading(local))
+    files = RevisionFiles(renderer.state_dir)
+    saved = filter(None, map(files.load_text, reversed(files.list_ids())))
+    revision = renderer.interpret_text(revision, [*saved, current], file)
     reject_redacted_secrets(renderer, current, revision, file)
     print_warnings(renderer.parse_file(revision, file).warnings)
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)
-    revision = replace(revision, guards_entry=inherit_guard([old], new, was_default=current.guards_entry))
-    # Only seeds in the current revision show each node alike that all nodes know them.
+    if is_changed:
+        reject_closed_entry(renderer.load_revision(current, old), new, file)
+    # Each node decides this alone, and all must arrive at the same ID.
     if current.hash_seeds and not has_overriding_program(new, renderer.caller_env):
         revision = replace(revision, hash_seeds=choose_hash_seeds(new, revision.id, old))
     reject_fixed_changes(old, new, file, is_stopped=True)
@@ -97,16 +96,6 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     result: LocalApplyJson = {"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}
     print_json(args, result)
     return 0
-
-
-def _choose_latest_reading(local: LocalConfig) -> str:
-    """Return the latest rules for interpreting the file's text (`config/readings.py`) that all nodes have.
-
-    The other nodes must make the same revision of the text, and may run 0.2.0 until a later version is reached.
-    """
-    reached = PersistedState(local.renderer.state_dir).load_cluster_version().version
-    latest = max(SECOND_VERSION, reached, local.current.reading, key=parse_version)
-    return next(reading for reading in reversed(READINGS) if not is_before(latest, reading))
 
 
 def _needs_new_etcd(old: Cluster, new: Cluster, node: str) -> bool:

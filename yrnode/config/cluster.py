@@ -8,7 +8,6 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field
 
 from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
-from yrnode.config.declarations import AddedIn
 from yrnode.config.deploy import Deploy
 from yrnode.config.etcd import Etcd
 from yrnode.config.fields import (
@@ -32,7 +31,6 @@ from yrnode.config.service import Service
 from yrnode.config.spares import Spares, SparesOrList
 from yrnode.model.limits import DAY_S
 from yrnode.model.revision import Effect
-from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
 CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
 """The form of a check's name. The programs know which checks exist."""
@@ -57,7 +55,7 @@ class Api(Model):
 
     listen: Annotated[str, AfterValidator(_check_listen)] = "127.0.0.1:8470"
     """Address and port of status, metrics and the web page."""
-    peer_port: Annotated[Port, AddedIn(SECOND_VERSION)] = 8471
+    peer_port: Port = 8471
     """Port on the node's address for `yrnode logs`, `collect --all` and `verify --all` of other nodes. It is open
     only with `etcd.tls`, and only to the certificates of the nodes. A component with the default port keeps it."""
 
@@ -77,7 +75,7 @@ class Node(Model):
 
     address: Annotated[Address, Effect.CLUSTER_STOP]
     """Its IPv4 address, at which the other nodes reach it."""
-    ssh: Annotated[_SshTarget | None, AddedIn(THIRD_VERSION), Effect.NOW] = None
+    ssh: Annotated[_SshTarget | None, Effect.NOW] = None
     """Its name for `ssh`, such as `admin@npu1`, for `yrnode deploy` and commands from your machine. The address when
     left out."""
     nic: Annotated[str, Field(pattern=NIC_PATTERN)] | None = None
@@ -110,9 +108,9 @@ class Programs(Model):
     environment has the sample proxy's packages or the Python of `vllm` is not known."""
     vllm_router: Argv = ("vllm-router",)
     """vLLM's router."""
-    keepalived: Annotated[Argv, AddedIn(SECOND_VERSION)] = ("keepalived",)
+    keepalived: Argv = ("keepalived",)
     """For `router.address`. Also searched in /usr/sbin and /sbin."""
-    nft: Annotated[Argv, AddedIn(SECOND_VERSION)] = ("nft",)
+    nft: Argv = ("nft",)
     """The command of nftables, for `router.address`. Also searched in /usr/sbin and /sbin."""
 
 
@@ -126,7 +124,7 @@ class Restarts(Model):
     limit: Annotated[int, Field(ge=0)] | None = None
     """After this many consecutive restarts, the next failure leaves a component or group `failed` until an operator
     restarts it. No limit when left out."""
-    only_exits: Annotated[bool, AddedIn(FOURTH_VERSION)] = False
+    only_exits: bool = False
     """Restart only after a process has exited or a machine is lost. Hangs, failed checks and late starts are
     reported, and wait for an operator. For the first days on new hardware."""
     read_ahead: bool = True
@@ -149,7 +147,7 @@ class Network(Model):
     check_addresses: bool = True
     """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
     if nodes share a machine, or if the network answers ARP requests in their place."""
-    trusted: Annotated[bool, AddedIn(SECOND_VERSION)] = False
+    trusted: bool = False
     """Set to true to state that every host and user in the network may run programs as root on all nodes. It ends the
     warnings about an etcd without `tls`, and protects nothing."""
 
@@ -168,7 +166,7 @@ class CheckSettings(Model):
     stall_timeout: PositiveDuration | None = None
     """For rank.progress: how long an engine that uses CPU may make no progress. After a stall the limit grows, up
     to four times this value."""
-    mode: Annotated[Literal["act", "observe", "off"], AddedIn(SECOND_VERSION, "off")] = "act"
+    mode: Literal["act", "observe", "off"] = "act"
     """act: restart what has failed. observe: only report it. off: send no test requests, for the checks that send
     some. worker.ring always acts."""
 
@@ -180,7 +178,7 @@ class Cluster(Model):
     """The name of the cluster. It is part of the keys in etcd."""
     nodes: dict[Name, Node] = Field(min_length=1)
     """The machines, by name."""
-    deploy: Annotated[Deploy, AddedIn(FOURTH_VERSION), Effect.NOW] = Deploy()
+    deploy: Annotated[Deploy, Effect.NOW] = Deploy()
     """The image, the container's options and the programs that `yrnode deploy` gives the hosts."""
     bin: Programs = Programs()
     """Programs to run."""
@@ -198,9 +196,9 @@ class Cluster(Model):
     """The groups of vLLM ranks, by name."""
     router: Router | None = None
     """The router. None when left out."""
-    services: Annotated[dict[Name, Service], AddedIn(SECOND_VERSION)] = Field(default={})
+    services: dict[Name, Service] = Field(default={})
     """Programs of your own that yrnode runs too, by name. A name has no dot."""
-    spares: Annotated[SparesOrList, AddedIn(SECOND_VERSION), Effect.CUSTOM] = Spares()
+    spares: Annotated[SparesOrList, Effect.CUSTOM] = Spares()
     """Spare nodes, and when one replaces a lost node."""
     restarts: Annotated[Restarts, Effect.NOW] = Restarts()
     """Restarts after failures."""
@@ -208,10 +206,10 @@ class Cluster(Model):
     """Interruptions of the network, and duplicate addresses."""
     checks: Annotated[dict[_CheckName, CheckSettings], Effect.NOW] = Field(default={})
     """Settings of health checks, by kind of component and name, such as rank.canary."""
-    warn_only: Annotated[Seq[str], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
+    warn_only: Annotated[Seq[str], Effect.NOW] = ()
     """Checks of the host that give a warning in place of a blocker, by their names in `yrnode check`, such as
     `[NPUs, vLLM for serve]`. Checks that protect data or security cannot be named."""
-    notify: Annotated[Notify | None, AddedIn(SECOND_VERSION), Effect.NOW] = None
+    notify: Annotated[Notify | None, Effect.NOW] = None
     """Messages to chats and programs. None when left out."""
     api: Annotated[Api, Effect.DAEMON_RESTART] = Api()
     """The HTTP interface of yrnode."""

@@ -4,11 +4,9 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field
 
-from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Devices, Duration, Flags, Model, Port, Size, Text, require
 from yrnode.model.revision import Effect
 from yrnode.model.units import MB
-from yrnode.model.versions import FIFTH_VERSION
 
 ETCD_TABLES = (
     *("cluster/", "ring/", "master_address", "health_check", "metadata/", "replica_group", "slot_recovery"),
@@ -91,7 +89,7 @@ class Datasystem(Model):
     """Prefix of the datasystem's keys, if several datasystems share one etcd."""
     on_worker_restart: Literal["keep", "group"] = "keep"
     """What happens to the groups of a node when its worker restarts. keep: they keep running. group: they restart."""
-    breaker: Annotated[CircuitBreaker, AddedIn(FIFTH_VERSION), Effect.CUSTOM] = CircuitBreaker()
+    breaker: Annotated[CircuitBreaker, Effect.CUSTOM] = CircuitBreaker()
     """The circuit breaker with which ranks keep serving while the cache fails."""
     args: Flags = Field(default={})
     """More flags of the worker. Those that yrnode must control are refused."""

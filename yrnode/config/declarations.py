@@ -1,8 +1,8 @@
-"""What a key of the cluster file declares at its field: its first version, and when a change takes effect.
+"""When the change of a key of the cluster file takes effect, as its field declares it.
 
-    notify: Annotated[Notify | None, AddedIn(SECOND_VERSION), Effect.NOW] = None
+    notify: Annotated[Notify | None, Effect.NOW] = None
 
-Without these marks, a key is as old as its mapping, and takes effect with it. At the top, that is with a rollout.
+Without such a mark, a key takes effect with its mapping. At the top, that is with a rollout.
 """
 
 from __future__ import annotations
@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar, get_args
 
-from pydantic import TypeAdapter
-
 from yrnode.config.fields import Model
 from yrnode.model.revision import Effect
 
@@ -21,17 +19,8 @@ M = TypeVar("M", bound=Model)
 
 
 @dataclass(frozen=True)
-class AddedIn:
-    """The first version that accepts the key, or only this `value` of it."""
-
-    version: str
-    value: str | None = None
-
-
-@dataclass(frozen=True)
 class Declaration:
     name: str
-    additions: tuple[AddedIn, ...]
     effect: Effect | None
     model: type[Model] | None
     """The model of the mapping below the key, or of each of those that it has by name."""
@@ -54,10 +43,9 @@ def list_declarations(model: type[Model]) -> tuple[Declaration, ...]:
     """List the declarations of the keys that have a mark or further keys."""
     found = []
     for name, field in model.model_fields.items():
-        additions = tuple(mark for mark in field.metadata if isinstance(mark, AddedIn))
         effect = next((mark for mark in field.metadata if isinstance(mark, Effect)), None)
-        found.append(Declaration(name, additions, effect, _find_model(field.annotation)))
-    return tuple(each for each in found if each.additions or each.effect or each.model)
+        found.append(Declaration(name, effect, _find_model(field.annotation)))
+    return tuple(each for each in found if each.effect or each.model)
 
 
 def walk_keys(part: Model, path: tuple[str, ...] = ()) -> Iterator[Key]:
@@ -73,16 +61,11 @@ def walk_keys(part: Model, path: tuple[str, ...] = ()) -> Iterator[Key]:
 
 
 def dump_for_digest(part: Model, *, keep: Effect | None = None) -> dict[str, Any]:
-    """Return the keys that take effect with a rollout, and those with the effect `keep`.
-
-    A later key is left out while it has its default, so the digest stays the one that earlier versions compute.
-    """
+    """Return the keys that take effect with a rollout, and those with the effect `keep`."""
     values = part.model_dump(mode="json")
     for key in reversed(list(walk_keys(part))):
         *parents, name = key.path
-        is_later = any(added.value is None for added in key.declared.additions)
-        is_unused = is_later and key.value == _get_default(type(key.part), name)
-        if is_unused or key.declared.effect not in (None, keep):
+        if key.declared.effect not in (None, keep):
             del functools.reduce(dict.__getitem__, parents, values)[name]
     return values
 
@@ -108,12 +91,3 @@ def _find_model(annotation: Any) -> type[Model] | None:
     if parts := get_args(annotation):
         return next(filter(None, map(_find_model, parts)), None)
     return annotation if isinstance(annotation, type) and issubclass(annotation, Model) else None
-
-
-@functools.cache
-def _get_default(model: type[Model], name: str) -> Any:
-    """Return the key's default. A default such as "30s" is converted like a value of the file."""
-    field = model.model_fields[name]
-    if not field.validate_default:
-        return field.default
-    return TypeAdapter(field.rebuild_annotation()).validate_python(field.default)

@@ -26,7 +26,7 @@ from pydantic_core import CoreSchema, PydanticCustomError
 
 from yrnode.config.vllm_arguments import normalize_name
 from yrnode.model import units
-from yrnode.model.versions import FIRST_VERSION
+from yrnode.model.revision import FIRST_READING
 
 T = TypeVar("T")
 
@@ -97,8 +97,8 @@ def require(is_valid: Callable[[Any], object], problem: str) -> AfterValidator:
 
 
 def is_first_reading(context: Any) -> bool:
-    """Whether the text is read as yrnode 0.1.0 reads it. `context`: of the validation."""
-    return bool(context) and context.get("reading") == FIRST_VERSION
+    """Whether the text has the first reading (`readings.py`). `context`: of the validation."""
+    return bool(context) and context.get("reading") == FIRST_READING
 
 
 def to_text(value: object) -> str:

@@ -5,7 +5,6 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import (
     Args,
     Devices,
@@ -22,7 +21,6 @@ from yrnode.config.fields import (
     require,
 )
 from yrnode.model.revision import Effect
-from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
 FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
 """In vLLM, each of them alone enables fault tolerance."""
@@ -34,7 +32,7 @@ FIRST_MOONCAKE = "MooncakeConnectorV1"
 class Mooncake(Model):
     """Mooncake transfers KV blocks from prefill to decode ranks."""
 
-    connector: Annotated[Text, AddedIn(THIRD_VERSION)] = FIRST_MOONCAKE
+    connector: Text = FIRST_MOONCAKE
     """The connector's name in vllm-ascend. The guides of 0.35 use `MooncakeConnectorV2`."""
     kv_port: Port = 30000
     """First port of the transfer. Each NPU uses this port plus its number in the group. With another connector than
@@ -58,7 +56,7 @@ class AscendStore(Model):
     """The storage backend."""
     extra: dict[str, Any] = Field(default={})
     """More keys of `kv_connector_extra_config`."""
-    client: Annotated[dict[str, Any], AddedIn(THIRD_VERSION)] = Field(default={})
+    client: dict[str, Any] = Field(default={})
     """More keys of the file that `YR_CONFIG_PATH` names, such as `request_timeout_ms`."""
 
 
@@ -69,7 +67,7 @@ class KvConnector(Model):
     """Transfer from prefill to decode ranks."""
     ascend_store: AscendStore | None = None
     """The external KV cache."""
-    extra: Annotated[dict[str, Any], AddedIn(FOURTH_VERSION)] = Field(default={})
+    extra: dict[str, Any] = Field(default={})
     """More keys at the top of vLLM's `--kv-transfer-config`, such as `kv_load_failure_policy: fail`."""
 
 
@@ -107,12 +105,12 @@ class Group(Model):
     """Directory of the model (absolute, or `./` relative to this file), or its name."""
     tensor_parallel: int = Field(default=1, ge=1)
     """Number of NPUs of one rank. Pipeline and prefill context parallelism multiply it."""
-    nodes_per_rank: Annotated[int, AddedIn(SECOND_VERSION)] = Field(default=1, ge=1)
+    nodes_per_rank: int = Field(default=1, ge=1)
     """Number of nodes that share the NPUs of one rank. Each of them has 1 in `ranks`, and the first one of a rank
     runs its engine."""
     devices: dict[str, Devices] = Field(default={})
     """NPU IDs on each node, in rank order. 0, 1, … when left out. Each server gets its own in ascending order."""
-    mode: Annotated[Literal["external", "headless", "hybrid"], AddedIn(SECOND_VERSION, "hybrid")] = "external"
+    mode: Literal["external", "headless", "hybrid"] = "external"
     """external: one server for each rank. headless: one server for each node, and the first one distributes the
     requests. hybrid: one server for each node, which distributes requests to its own ranks."""
     role: Literal["both", "producer", "consumer"] = "both"
@@ -145,7 +143,7 @@ class Group(Model):
     """Groups that restart together with this one, and this one with them."""
     nodes: dict[str, GroupNode] = Field(default={})
     """Settings for single nodes."""
-    per_rank: Annotated[dict[_RankNumber, RankSettings], AddedIn(SECOND_VERSION)] = Field(default={})
+    per_rank: dict[_RankNumber, RankSettings] = Field(default={})
     """Settings for single ranks, by their number in the group, from 0. A server with several ranks has the number of
     its first one."""
 
@@ -164,7 +162,7 @@ class Group(Model):
 
     @property
     def overrides_config_file(self) -> bool:
-        """Whether it has vLLM's `--config` and gets all default flags nevertheless, as in a revision of 0.1.0."""
+        """Whether it has vLLM's `--config` and gets all default flags nevertheless, as in the first reading."""
         return self._overrides_config_file
 
     def list_settings(self) -> "list[Group | GroupNode | RankSettings]":

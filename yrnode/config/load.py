@@ -5,13 +5,12 @@ import stat
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice, pairwise
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
-from yrnode.compat.deprecated.cluster_file import translate_file_keys
 from yrnode.config import bare_router, characters
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently, decode_text
@@ -25,25 +24,26 @@ from yrnode.config.layout_flags import find_layout_flags
 from yrnode.config.limit_problems import find_exceeded_limit
 from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
 from yrnode.config.paths import find_file
-from yrnode.config.readings import Reading, list_readings
+from yrnode.config.readings import convert_document
 from yrnode.config.redacted_values import find_redacted_values, reject_redacted_values
+from yrnode.config.renamed_keys import reject_renamed_keys
 from yrnode.config.served_models import find_name_differences, find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.unquotable_names import find_unquotable_names
 from yrnode.config.validation import choose_router_port, find_problems
 from yrnode.config.yaml import Document, KeyProblem, list_texts, parse_yaml, reject_large_file
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, READINGS, RELAY_READING, is_before
+from yrnode.model.revision import FIRST_READING, READINGS, RELAY_READING
 
 
 @dataclass(frozen=True)
 class ClusterFile:
-    """A valid cluster file. `reading`: the first version that reads the text as it was read here."""
+    """A valid cluster file. `reading`: the first one that gives the text the meaning that it has here."""
 
     path: Path
     cluster: Cluster
     text: str
-    reading: str = FIRST_VERSION
+    reading: str = FIRST_READING
     warnings: tuple[str, ...] = ()
     # Delete in 0.8.0, when the parser can raise them.
     relay_errors: tuple[str, ...] = ()
@@ -52,7 +52,9 @@ class ClusterFile:
     @property
     def is_read_alike(self) -> bool:
         """Whether it makes no difference if the text is that of a revision."""
-        return self.reading == FIRST_VERSION and not self.relay_errors
+        router = self.cluster.router
+        may_be_open = router is not None and router.is_guarded_by_default
+        return self.reading == FIRST_READING and not self.relay_errors and not may_be_open
 
     def reject_relay_errors(self) -> None:
         if self.relay_errors:
@@ -87,14 +89,10 @@ def read_text(file: str) -> str:
     return decode_leniently(read_content(file))
 
 
-def parse_cluster_file(
-    content: bytes, file: str, base: Path, reading: str = RELAY_READING, *, is_stored: bool = False
-) -> ClusterFile:
+def parse_cluster_file(content: bytes, file: str, base: Path) -> ClusterFile:
     """Parse and validate a cluster file.
 
     `file`: its name in messages. Relative paths begin at `base`. Raises UsageError.
-
-    `reading`: the latest one to use. `is_stored`: it is a revision, which no rule may reject that was added later.
     """
     reject_large_file(content, file)
     text = decode_text(content, file)
@@ -102,28 +100,37 @@ def parse_cluster_file(
     reject_large_file(text.encode(), file)
     # Before the parser, which would report a later line.
     characters.reject_misleading_characters(clean_text(text), file)
-    parsed = parse_yaml(content, file, is_stored=is_stored)
-    if not is_stored:
-        reject_redacted_values(parsed)
-    written = normalize_spellings(translate_file_keys(parsed))
-    readings = list_readings(written)
-    documents = {FIRST_VERSION: written} | {v: step.document for v, step in readings.items() if step.differences}
-    candidates = {version: document for version, document in documents.items() if not is_before(reading, version)}
+    document = parse_yaml(content, file)
+    reject_redacted_values(document)
+    reject_renamed_keys(document)
+    return build_cluster_file(document, text, base)
+
+
+def build_cluster_file(
+    document: Document, text: str, base: Path, *, stored_reading: str | None = None
+) -> ClusterFile:
+    """Convert and validate the values of a parsed text. Raises UsageError.
+
+    `stored_reading`: the text is a revision with this reading, which no rule may reject that was added later.
+    """
+    is_stored = stored_reading is not None
+    written = normalize_spellings(document)
+    converted = convert_document(written, stored_reading or READINGS[-1])
+    build = partial(_validate_values, base=base, reading=converted.reading, is_stored=is_stored)
     is_bare = bare_router.was_bare(written)
     cluster = None
     relay_errors: tuple[str, ...] = ()
     # Delete in 0.8.0: all but the choice of `RELAY_READING`.
-    if is_bare and (reading == RELAY_READING or not is_stored):
-        used = RELAY_READING
-        latest = list(documents)[-1]
-        build = partial(_validate_values, base=base, reading=latest, is_stored=is_stored)
-        cluster, relay_errors = bare_router.add_relay(documents[latest], build, is_stored=is_stored)
+    if is_bare and stored_reading in (None, RELAY_READING):
+        reading = RELAY_READING
+        cluster, relay_errors = bare_router.add_relay(converted.document, build, is_stored=is_stored)
     if cluster is None:
-        used, cluster = _validate_latest(candidates, base, is_stored, is_bare)
+        reading = converted.reading
+        cluster = build(converted.document, is_bare=is_bare)
     problems = [
         *find_redacted_values(written),
-        *_describe_readings(readings, used),
-        *find_doubtful_values(readings[READINGS[-1]].document),
+        *converted.guesses,
+        *find_doubtful_values(converted.document),
         *find_slash_differences(cluster),
         *find_name_differences(cluster),
         *find_connector_differences(cluster),
@@ -134,35 +141,7 @@ def parse_cluster_file(
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
-    return ClusterFile(Path(file), cluster, text, used, warnings, relay_errors)
-
-
-def _validate_latest(
-    documents: Mapping[str, Document], base: Path, is_stored: bool, is_bare: bool
-) -> tuple[str, Cluster]:
-    """Return the last reading in which the text is valid, because an earlier release may have run it so."""
-    errors = []
-    for reading, document in reversed(list(documents.items())):
-        try:
-            return reading, _validate_values(document, base, reading, is_stored, is_bare)
-        except AboveLimit:
-            raise
-        except UsageError as error:
-            errors.append(error)
-    raise errors[0]
-
-
-def _describe_readings(readings: Mapping[str, Reading], used: str) -> Iterator[KeyProblem]:
-    for earlier, version in pairwise(READINGS):
-        step = readings[version]
-        if is_before(used, version):
-            kept = f"this file is still interpreted as in yrnode {earlier}"
-            yield from ((path, f"{kept}: {text}") for path, text in step.differences)
-        else:
-            yield from (
-                (path, f"yrnode {earlier} interprets it differently: {text}") for path, text in step.surprises
-            )
-            yield from step.guesses
+    return ClusterFile(Path(document.file), cluster, text, reading, warnings, relay_errors)
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:

@@ -1,12 +1,12 @@
-"""The values that an earlier yrnode accepts, but reads otherwise than they are meant.
+"""Convert the values that YAML reads otherwise than they are meant, such as `false`, `True` and `$NAME`.
 
-A revision keeps the reading with which it was applied (`Revision.reading`), so an upgrade changes no command. For the
-same reason, a reading never changes after its release.
+New text gets all conversions. A stored revision skips those after its reading (`Revision.reading`), so an upgrade
+changes no command. For the same reason, a reading never changes after its release.
 """
 
 import re
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from yrnode.config.fields import ValueKind, to_text
@@ -15,22 +15,28 @@ from yrnode.config.value_kinds import convert_values, list_values
 from yrnode.config.vllm_arguments import normalize_name
 from yrnode.config.vllm_switches import ON_BY_DEFAULT, is_switch
 from yrnode.config.yaml import Document, KeyPath, KeyProblem
-from yrnode.model.versions import READINGS
+from yrnode.model.revision import FIRST_READING, READINGS, SECOND_READING, THIRD_READING
 
 _SWITCH_WORDS = {**BOOLEAN_WORDS, "1": True, "0": False}
 
 
-class Reading:
-    """The step from the previous reading to this one. `document`: with the values as they are meant here.
+@dataclass(frozen=True)
+class ConvertedDocument:
+    """A document with its values as they are meant.
 
-    `differences`: what the previous reading makes of each value that it reads otherwise, and a spelling for both.
-    `surprises`: those with which a working deployment may behave otherwise now. `guesses`: the values that may be
-    meant as text.
+    `reading`: the first one that gives these values. `guesses`: the values that may be meant as text.
     """
 
+    document: Document
+    reading: str
+    guesses: tuple[KeyProblem, ...] = ()
+
+
+class _Reading:
+    """The step from the previous reading to this one. `differs`: the text has another meaning in the previous one."""
+
     def __init__(self, written: Document) -> None:
-        self.differences: list[KeyProblem] = []
-        self.surprises: list[KeyProblem] = []
+        self.differs = False
         self.guesses: list[KeyProblem] = []
         self._written = written
         self.document = replace(written, data=convert_values(written.data, self._convert))
@@ -38,21 +44,16 @@ class Reading:
     def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
         raise NotImplementedError
 
-    def _add_difference(self, path: KeyPath, text: str, *, is_surprise: bool = True) -> None:
-        self.differences.append((path, text))
-        if is_surprise:
-            self.surprises.append((path, text))
-
     def _keep_capitals(self, path: KeyPath, value: Any) -> Any:
         """Return a boolean with capitals as it was written. YAML reads `True` as a boolean, whose text is `true`."""
         text = self._written.unquoted.get(path, "")
         if not isinstance(value, bool) or text == text.lower():
             return value
-        self._add_difference(path, "it is passed in lower case; use lower case, or put it in quotes to keep its case")
+        self.differs = True
         return text
 
 
-class SecondReading(Reading):
+class _SecondReading(_Reading):
     def __init__(self, written: Document) -> None:
         self._switched_off = {
             (path[:2], normalize_name(name))
@@ -67,7 +68,8 @@ class SecondReading(Reading):
         if kind is ValueKind.JSON:
             return self._read_json(path, value)
         if kind is ValueKind.MODEL and isinstance(value, str) and re.fullmatch(r"\.{0,2}/.*[^/]/+", value, re.DOTALL):
-            self._report_slash(path)
+            # The first reading removes the slash (`is_first_reading`).
+            self.differs = True
         if not isinstance(value, dict):
             return value
         if kind is ValueKind.ENV:
@@ -78,15 +80,6 @@ class SecondReading(Reading):
             return self._add_negations(path, args) if path[0] == "groups" else args
         return value
 
-    def _report_slash(self, path: KeyPath) -> None:
-        args = self._written.get(path[:-1]).get("args")
-        flags = {normalize_name(name): value for name, value in args.items()} if isinstance(args, dict) else {}
-        if flags.get("served-model-name"):
-            self._add_difference(path, "its trailing slash is removed; omit the slash", is_surprise=False)
-        else:
-            advice = "omit the slash, or set the names that clients use in served-model-name"
-            self._add_difference(path, f"its trailing slash is removed, also from the name in requests; {advice}")
-
     def _read_variable(self, path: KeyPath, value: Any) -> Any:
         if not isinstance(value, str):
             return self._keep_capitals(path, value)
@@ -96,7 +89,7 @@ class SecondReading(Reading):
         # Only its own name is certain to be a reference. A password or `$ORIGIN` must stay as it is.
         own_reference = re.compile(rf"(?<![\\$])\${re.escape(name)}(?![A-Za-z0-9_])")
         if own_reference.search(value):
-            self._add_difference(path, f"${name} is not replaced by the previous value; use ${{{name}}}")
+            self.differs = True
             return own_reference.sub(lambda _: f"${{{name}}}", value)
         return value
 
@@ -110,14 +103,11 @@ class SecondReading(Reading):
         if "." in flag and path[0] == "groups":
             return self._read_dotted_key(path, value)
         if flag == "config" and path[0] == "groups" and value is not False:
-            text = "yrnode's own flags override those of this file; write the ones that matter in args too"
-            # `yrnode check` names the values of that file that matter.
-            self._add_difference(path, text, is_surprise=False)
+            # In the first reading, yrnode's own flags override those of this file (`is_first_reading`).
+            self.differs = True
         switch = _parse_switch(value)
         if is_switch(flag) and switch is not None and not isinstance(value, bool):
-            advice = f"no-{flag}: true" if flag in ON_BY_DEFAULT and not switch else to_text(switch)
-            # vLLM did not start with it.
-            self._add_difference(path, f"{value} is passed as a value; use {advice}", is_surprise=False)
+            self.differs = True
             return switch
         return value
 
@@ -130,9 +120,7 @@ class SecondReading(Reading):
         if not isinstance(value, bool) or (not value and str(of_group).lower() not in BOOLEAN_WORDS):
             return value
         if isinstance(self._written.get(path), bool):
-            text = f'{to_text(value)} is not passed as a value; use "{to_text(value)}"'
-            # vLLM did not start with a dotted key alone.
-            self._add_difference(path, text, is_surprise=not value)
+            self.differs = True
         return to_text(value)
 
     def _read_json(self, path: KeyPath, value: Any) -> Any:
@@ -144,7 +132,7 @@ class SecondReading(Reading):
         if meant is None or isinstance(value, bool):
             return value
         advice = f'use {to_text(meant)}, or "{value}" for the text'
-        self._add_difference(path, f"{value} is passed as text, which counts as true; {advice}", is_surprise=False)
+        self.differs = True
         self.guesses.append((path, f"{value} is read as {to_text(meant)}; {advice}"))
         return meant
 
@@ -161,12 +149,11 @@ class SecondReading(Reading):
             if (path[:2], flag) in self._switched_off and isinstance(value, bool) and f"no-{flag}" not in flags:
                 result[f"no-{flag}"] = not value
                 if self._written.get((*path, name)) is False:
-                    text = f"false gives no flag, so vLLM's default applies, which may be on; set no-{flag}: true"
-                    self._add_difference((*path, name), text)
+                    self.differs = True
         return result
 
 
-class ThirdReading(Reading):
+class _ThirdReading(_Reading):
     """The reading in which `True` keeps its capitals in a list of words, as it does in `env`."""
 
     def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
@@ -183,13 +170,17 @@ class ThirdReading(Reading):
         return [self._keep_capitals((*path, at), word) for at, word in enumerate(value)]
 
 
-def list_readings(written: Document) -> dict[str, Reading]:
-    """Return the document's readings by version, oldest first. The first reading is the document itself."""
-    readings: dict[str, Reading] = {}
-    for version, step in zip(READINGS[1:], (SecondReading, ThirdReading), strict=True):
-        readings[version] = step(written)
-        written = readings[version].document
-    return readings
+def convert_document(written: Document, last_reading: str) -> ConvertedDocument:
+    """Convert the values by all readings up to `last_reading`."""
+    converted = ConvertedDocument(written, FIRST_READING)
+    for reading, convert in ((SECOND_READING, _SecondReading), (THIRD_READING, _ThirdReading)):
+        if READINGS.index(reading) > READINGS.index(last_reading):
+            break
+        step = convert(written)
+        written = step.document
+        if step.differs:
+            converted = ConvertedDocument(written, reading, (*converted.guesses, *step.guesses))
+    return converted
 
 
 def _parse_switch(value: object) -> bool | None:

@@ -6,10 +6,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import FilePath, Model, Port, PositiveDuration, Size, require
 from yrnode.model.revision import Effect
-from yrnode.model.versions import FOURTH_VERSION, SIXTH_VERSION
 
 ADD_RELAY = "give the command a different port of 127.0.0.1, and set that as router.relay.router_port"
 """How `kind: command` gets a relay."""
@@ -49,9 +47,9 @@ class Relay(Model):
     router_port: Port | None = None
     """The port of the router behind it, which `kind: command` needs. When left out: `router.port` on loopback, or
     the next port that the file does not use, for layerwise-proxy and with `args.host`."""
-    fair_queue: Annotated[bool, AddedIn(SIXTH_VERSION), Effect.NOW] = True
+    fair_queue: Annotated[bool, Effect.NOW] = True
     """While all ranks are full, keep further requests, and begin with the client that has the fewest running."""
-    tls: Annotated[RelayTls | None, AddedIn(FOURTH_VERSION)] = None
+    tls: RelayTls | None = None
     """With it, `router.port` serves HTTPS instead of HTTP."""
 
 

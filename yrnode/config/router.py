@@ -16,12 +16,10 @@ from pydantic import (
     model_validator,
 )
 
-from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, Size, User, require
 from yrnode.config.relay import Relay, RelayTls, parse_switch
 from yrnode.model.revision import Effect
 from yrnode.model.units import MB
-from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, SIXTH_VERSION, THIRD_VERSION
 from yrnode.relay.protocol.paths import PathKind, classify_path
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
@@ -29,6 +27,10 @@ RELAY_IS_REQUIRED = (
     "the relay cannot be off, because a router alone can give wrong responses with status 200, "
     "and lets any client add a backend; remove it"
 )
+OPEN_ENTRY = (
+    "the endpoint is not authenticated: any client can use all router paths, including those that add a backend"
+)
+CLOSING = "set router.guard to true, and roll it out"
 _PROXY_KEYS = ("script", "args", "env", "health")
 """The keys that the sample proxy has, and the relay lacks."""
 
@@ -101,18 +103,14 @@ class Router(Model):
 
     node: str | None = None
     """The node that runs it. Set this or `nodes`."""
-    nodes: Annotated[Seq[str], AddedIn(SECOND_VERSION), Effect.CUSTOM] = ()
+    nodes: Annotated[Seq[str], Effect.CUSTOM] = ()
     """The nodes that each run a complete router. Any one of them is enough."""
-    address: Annotated[Address | None, AddedIn(SECOND_VERSION), Effect.CUSTOM] = None
+    address: Annotated[Address | None, Effect.CUSTOM] = None
     """With `nodes`: a virtual IP for failover: an unused IPv4 address in the nodes' subnet. keepalived keeps it
     on a node whose router serves."""
     port: Port = 8000
     """Port for requests."""
-    kind: Annotated[
-        Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command", "relay"],
-        AddedIn(SECOND_VERSION, "layerwise-proxy"),
-        AddedIn(FOURTH_VERSION, "relay"),
-    ] = "relay"
+    kind: Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command", "relay"] = "relay"
     """relay: the relay of yrnode chooses the ranks itself, for replicas and for prefill and decode. ascend-proxy:
     the sample proxy of vllm-ascend, and the default with `script`, `args`, `env` or `health`. layerwise-proxy: its
     proxy for MooncakeLayerwiseConnector. vllm-router: the router of vLLM. command: the program in `argv`."""
@@ -131,24 +129,19 @@ class Router(Model):
     """The groups that serve requests without prefill and decode. Of those with the same served model names, any one
     is enough. Beside `prefill` and `decode`, they need `kind: relay` and other model names. For command also the
     encoders. The only group when left out."""
-    relay: Annotated[
-        Relay | None,
-        BeforeValidator(parse_switch, json_schema_input_type=Relay | bool | None),
-        AddedIn(THIRD_VERSION),
-    ] = None
+    relay: Annotated[Relay | None, BeforeValidator(parse_switch, json_schema_input_type=Relay | bool | None)] = None
     """The settings of the relay, with which requests wait through faults, and streams continue on another rank.
     Every kind but command has a relay, even without this key."""
-    guard: Annotated[bool | None, AddedIn(FOURTH_VERSION)] = None
-    """Whether the relay requires the ranks' API key, and passes only the paths for clients. When left out: true,
-    unless that [could lock out clients](../explanation/security.md#enable-authentication-in-an-existing-cluster)."""
-    paths: Annotated[Seq[_FurtherPath], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
+    guard: bool | None = None
+    """Whether the relay requires the ranks' API key, and passes only the paths for clients. When left out: true.
+    For an endpoint that is open now, `apply`
+    [asks for a value](../explanation/security.md#enable-authentication-in-an-existing-cluster)."""
+    paths: Annotated[Seq[_FurtherPath], Effect.NOW] = ()
     """Additional paths that are allowed with the API key, such as `/metrics`. `*` stands for any text."""
-    gateways: Annotated[Seq[_Network], AddedIn(SIXTH_VERSION), Effect.NOW] = ()
+    gateways: Annotated[Seq[_Network], Effect.NOW] = ()
     """The addresses or networks of your gateways in front of the relay, such as nginx. Only from these does the
     relay take a client's address from `X-Forwarded-For`."""
-    access_log_size: Annotated[_LogSize, AddedIn(SIXTH_VERSION), Effect.NOW] = Field(
-        default="256MB", validate_default=True
-    )
+    access_log_size: Annotated[_LogSize, Effect.NOW] = Field(default="256MB", validate_default=True)
     """How much of `log_dir` each relay uses for its access log, with the rotated files. 0 turns the log off."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
@@ -180,10 +173,23 @@ class Router(Model):
         """Return it with settings of the relay that yrnode has chosen, so `relay` does not count as written."""
         return self.model_construct(self.model_fields_set, **{**dict(self), "relay": relay})
 
+    def leave_open(self) -> "Router":
+        """Return it without the guard, although `guard` does not count as written."""
+        return self.model_construct(self.model_fields_set, **{**dict(self), "guard": False})
+
     @property
-    def has_added_relay(self) -> bool:
-        """Whether a relay is in front of another program, although the file does not name one."""
-        return self.relay is not None and not self.is_relay and "relay" not in self.model_fields_set
+    def is_open(self) -> bool:
+        """Whether every request reaches it, with any path and without an API key."""
+        return self.relay is None or self.guard is False
+
+    @property
+    def is_left_open(self) -> bool:
+        """Whether the guard is off although the text does not say so (`Revision.guards_entry`)."""
+        return self.guard is False and "guard" not in self.model_fields_set
+
+    @property
+    def is_guarded_by_default(self) -> bool:
+        return self.relay is not None and self.guard is None
 
     @property
     def is_bare(self) -> bool:
@@ -224,12 +230,6 @@ class Router(Model):
     def validates_keys(self) -> bool:
         """Whether vllm-router checks the clients' API keys with a service of the operator."""
         return bool(self.args.get("api-key-validation-urls") or self.env.get("API_KEY_VALIDATION_URLS"))
-
-    @property
-    def has_own_keys(self) -> bool:
-        """Whether the program may serve clients that lack the ranks' API key, because it sends one by itself."""
-        has_key = "api-key" in self.args or "OPENAI_API_KEY" in self.env
-        return self.is_sample_proxy or bool(self.prefill) or has_key or self.validates_keys
 
     @property
     def all_nodes(self) -> tuple[str, ...]:

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.importer.flags import parse_number
 
 MAX_DEPTH = 20
@@ -20,6 +19,8 @@ _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_
 _MOONCAKE_KEYS = {"kv_port", "kv_connector_module_path"}
 _STORE = "AscendStoreConnector"
 _MOONCAKE = "MooncakeConnectorV1"
+_REMOVED_MODULE_PATH = "vllm_ascend.distributed.mooncake_connector"
+"""Later releases of vllm-ascend than 0.18 do not have it."""
 _MOONCAKE_NAMES = (_MOONCAKE, "MooncakeConnectorV2", "MooncakePullConnector")
 """The connectors that `kv_connector.mooncake` can express. Any other stays a flag, unchanged."""
 _ROLES = {"kv_both": "both", "kv_producer": "producer", "kv_consumer": "consumer"}
@@ -83,7 +84,7 @@ def pop_removed_module(config: dict[str, Any]) -> str:
     found = ""
     for connector in list_connectors(config):
         is_mooncake = connector.get("kv_connector") == _MOONCAKE
-        if is_mooncake and connector.get("kv_connector_module_path") == FIRST_MODULE_PATH:
+        if is_mooncake and connector.get("kv_connector_module_path") == _REMOVED_MODULE_PATH:
             found = connector.pop("kv_connector_module_path")
     return found
 

@@ -37,16 +37,6 @@ RELAY_DIGEST = f"{ROUTER} {RELAY}"
 
 
 @dataclass(frozen=True)
-class ProxyHazards:
-    """The settings with which a router may mishandle a request to prefill and decode."""
-
-    lacks_relay: bool = False
-    """It is a custom command, and the file gives it no relay."""
-    recomputing_groups: tuple[str, ...] = ()
-    """The decode groups that return a preempted request to the router."""
-
-
-@dataclass(frozen=True)
 class RenderedRevision:
     """One revision as this node would run it, with the fixed and live keys of the current one."""
 
@@ -71,7 +61,7 @@ class RenderedRevision:
     # Delete in 0.8.0.
     has_bare_router: bool = False
     """The router lacks the relay, because yrnode 0.6.0 has stored the revision (`config/bare_router.py`)."""
-    proxy_hazards: ProxyHazards = field(default_factory=ProxyHazards)
+    has_bare_proxy: bool = False
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
     has_certificates: bool = False

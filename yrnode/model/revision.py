@@ -8,26 +8,32 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any
 
 from yrnode.model.flag_check import FlagCheck
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, STORED_READINGS
 
+FIRST_READING = "0.1.0"
+SECOND_READING = "0.2.0"
+THIRD_READING = "0.3.0"
+RELAY_READING = "0.7.0"
+"""The reading of a text whose router gets a relay that the text does not name. It includes the other ones."""
+READINGS = (FIRST_READING, SECOND_READING, THIRD_READING, RELAY_READING)
+"""The rules by which a text becomes values, oldest first. Each is named after the release that introduced it."""
 _ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")
 
 
 @dataclass(frozen=True)
-class Revision(Extensible):
+class Revision:
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
     `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
-    `reading`: the first version that reads the text as it was read when it was applied (`config/readings.py`).
-    `guards_entry`: the default of `router.guard`. The next revision inherits it, so an open entry stays open.
+    `reading`: the first one that gives the text the meaning with which it was applied (`config/readings.py`).
+    `guards_entry`: the default of `router.guard` for this text. It is false only for a text of an earlier release.
     `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0."""
 
     number: Count
@@ -35,9 +41,9 @@ class Revision(Extensible):
     applied_by: Text = ""
     applied_at: WallTime = 0.0
     scripts_changed_in: Count = 0
-    version: Name = FIRST_VERSION
+    version: Name = "0.1.0"
     replacements: Count = 0
-    reading: Name = FIRST_VERSION
+    reading: Name = FIRST_READING
     guards_entry: bool = False
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
 
@@ -52,26 +58,21 @@ class Revision(Extensible):
         return f"{self.number}-{seeds}{hash_text(self.text, self.reading)}"
 
 
-def hash_text(text: str, reading: str = FIRST_VERSION) -> str:
-    """Hash a text together with a mark of its reading.
-
-    0.2.0 would take any later reading for its own. With another mark than it expects, it rejects the revision.
-    """
-    marks = {FIRST_VERSION: "", SECOND_VERSION: f"{SECOND_VERSION}\0"}
+def hash_text(text: str, reading: str = FIRST_READING) -> str:
+    """Hash a text together with a mark of its reading. The marks never change, because stored IDs have them."""
+    marks = {FIRST_READING: "", SECOND_READING: f"{SECOND_READING}\0"}
     marked = marks.get(reading, f"reading {reading}\0") + text
     return hashlib.sha256(marked.encode(errors="surrogatepass")).hexdigest()[:8]
 
 
 def list_hashes(text: str) -> tuple[str, ...]:
     """Return the ends that the ID of a revision with this text can have."""
-    return tuple(hash_text(text, reading) for reading in STORED_READINGS)
+    return tuple(hash_text(text, reading) for reading in READINGS)
 
 
-def find_reading(text: str, revisions: Iterable[str]) -> str | None:
-    """Return the reading of the newest of these revisions that has the text."""
-    readings = dict(zip(list_hashes(text), STORED_READINGS, strict=True))
-    found = (readings.get(each.rpartition("-")[2]) for each in sorted(revisions, key=get_number, reverse=True))
-    return next(filter(None, found), None)
+def find_reading(text: str, revision: str) -> str | None:
+    """Return the reading of the revision with this ID, or None if it has another text."""
+    return next((reading for reading in READINGS if revision.endswith(hash_text(text, reading))), None)
 
 
 def get_number(revision: str) -> int:
@@ -85,7 +86,7 @@ def name_revision(revision: str) -> str:
 
 
 @dataclass(frozen=True)
-class CurrentRevision(Extensible):
+class CurrentRevision:
     """The key in etcd that makes a revision the current one."""
 
     id: Name
@@ -125,7 +126,7 @@ class ConfigChange:
 
 
 @dataclass(frozen=True)
-class RolloutRequest(Extensible):
+class RolloutRequest:
     """An operator's request that a target runs `revision`. It is carried out once, if `attempt` is higher than the
     target's.
 
@@ -143,7 +144,7 @@ class RolloutRequest(Extensible):
 
 
 @dataclass(frozen=True)
-class RolloutState(Extensible):
+class RolloutState:
     """The revision that a target runs, also after a fault.
 
     `attempt`: of the last request that was carried out. `good`: the revision to roll back to. `follows_current`:
@@ -173,8 +174,7 @@ class RolloutState(Extensible):
         return self.revision if self.has_served else self.good
 
     def roll_out(self, request: RolloutRequest) -> RolloutState:
-        state = RolloutState(request.revision, request.attempt, self.last_served, request.is_start)
-        return replace(state, unknown_fields=self.unknown_fields)
+        return RolloutState(request.revision, request.attempt, self.last_served, request.is_start)
 
     def return_to_good(self, reason: str) -> RolloutState:
         if not self.may_return:
@@ -212,7 +212,6 @@ class ComponentRollout:
     rollout: RolloutState
     state: ComponentState
     should_run: bool = True
-    has_earlier_command: bool = False
 
 
 class ImageStage(OpenEnum):

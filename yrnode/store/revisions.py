@@ -48,14 +48,12 @@ class RevisionStore:
         """Return False if the current revision is no longer the one in `seen`."""
         key = self.keys.current_revision
         known = seen.current_revision or seen.invalid_values.get(key)
-        unknown = seen.current_revision.unknown_fields if seen.current_revision else ()
         current = CurrentRevision(
             revision.id,
             revision.applied_by,
             revision.applied_at,
             guards_entry=revision.guards_entry,
             hash_seeds=revision.hash_seeds,
-            unknown_fields=unknown,
         )
         operations = [Put(key, codec.encode(current))]
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []

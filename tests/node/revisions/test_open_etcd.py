@@ -14,7 +14,6 @@ from yrnode.cli.status import format_text
 from yrnode.config.etcd_access import DANGER
 from yrnode.config.fixed_keys import list_fixed_changes
 from yrnode.config.load import parse_cluster_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.node.operator.apply import reject_fixed_changes
@@ -70,7 +69,6 @@ def test_a_second_node_leads_to_certificates(more, is_named):
     assert ("yrnode certs --shared" in str(error.value)) is is_named
 
 
-def test_trust_needs_no_stop_but_the_version_that_has_the_key():
+def test_trust_needs_no_stop():
     text = TWO + TRUSTED + "api: {peer_port: 9000}\n"
     assert list_fixed_changes(parse(TWO), parse(text)) == []
-    assert find_newer_settings(parse(text), text, "0.1.0", {}).keys() == {"network.trusted", "api.peer_port"}

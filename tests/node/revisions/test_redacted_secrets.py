@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.config.stored_text import parse_stored
 from tests.node.revisions.test_library import open_library
 from tests.node.revisions.two_revisions import RENDERER, Edits, load
 from tests.support.commands import call_yrnode
@@ -44,7 +45,9 @@ def show(text: str) -> str:
 
 
 def parse(text: str, *, is_stored: bool = False) -> tuple[str, ...]:
-    return parse_cluster_file(text.encode(), "shown.yaml", Path("/"), is_stored=is_stored).warnings
+    if is_stored:
+        return parse_stored(text, name="shown.yaml").warnings
+    return parse_cluster_file(text.encode(), "shown.yaml", Path("/")).warnings
 
 
 def install_revisions(directory: Path, *texts: str) -> Path:

@@ -7,13 +7,11 @@ import pytest
 
 from tests.node.revisions.two_revisions import RENDERER, TwoRevisions, load
 from yrnode.config.layout import list_backends
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.injected.middleware import switch
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.revision import RolloutState
-from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION, SIXTH_VERSION
 from yrnode.node.detectors import detect_unpaired_stages
 from yrnode.node.routing.ended_peers import EndedPeers, list_ended_peers
 from yrnode.node.routing.relay_routes import build_routes
@@ -100,14 +98,8 @@ def test_a_layerwise_store_is_accepted(name):
 
 @pytest.mark.parametrize(("seconds", "warns"), [({"p": 60}, True), ({"p": 120}, False), ({"p": 60, "d": 60}, False)])
 def test_different_leases_get_a_warning(seconds, warns):
-    file = RENDERER.parse_file(load(1, STAGES, write_leases(**seconds)).revision, "file", is_stored=False)
+    file = RENDERER.parse_file(load(1, STAGES, write_leases(**seconds)).revision, "file")
     assert any("kv_lease_duration differs" in warning for warning in file.warnings) == warns
-
-
-def test_it_needs_the_new_version_on_all_nodes():
-    loaded = load(1, STAGES)
-    newer = find_newer_settings(loaded.cluster, loaded.revision.text, FOURTH_VERSION, {})
-    assert newer == {"router.kind: relay with prefill and decode": FIFTH_VERSION}
 
 
 def test_an_earlier_relay_cannot_take_the_stages_for_replicas():
@@ -193,13 +185,11 @@ SMALL = {
 }
 
 
-def test_adding_an_ordinary_model_restarts_nothing_and_needs_this_version():
+def test_adding_an_ordinary_model_restarts_nothing():
     node = TwoRevisions(SMALL, STAGES)
     snapshot = node.create_snapshot()
     assert [status.name for status in list_target_statuses(snapshot) if status.is_pending] == ["router"]
     assert not node.state.revisions.needs_restart("router", node.old, node.new)
-    new = node.loaded[1]
-    assert list(find_newer_settings(new.cluster, new.revision.text, FIFTH_VERSION, {}).values()) == [SIXTH_VERSION]
     node.run({"s": RolloutState(node.new)})
     assert evaluate_earlier_steps(plan_rollout("router", snapshot), node.create_snapshot()) == ([], [])
 

@@ -16,9 +16,16 @@ from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import CurrentRevision, Revision, RevisionCheck, RevisionReport, RolloutState, get_number
+from yrnode.model.revision import (
+    RELAY_READING,
+    CurrentRevision,
+    Revision,
+    RevisionCheck,
+    RevisionReport,
+    RolloutState,
+    get_number,
+)
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import RELAY_READING
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
@@ -49,7 +56,7 @@ Edits = dict[str, Any]
 """By dotted key. None removes it."""
 
 
-def load(number: int, *all_edits: Edits) -> LoadedRevision:
+def load(number: int, *all_edits: Edits, guards_entry: bool = True) -> LoadedRevision:
     data = copy.deepcopy(BASE)
     for key, value in (item for edits in all_edits for item in copy.deepcopy(edits).items()):
         *parents, last = key.split(".")
@@ -59,15 +66,17 @@ def load(number: int, *all_edits: Edits) -> LoadedRevision:
         table[last] = value
         if value is None:
             del table[last]
-    revision = Revision(number, json.dumps(data), reading=RELAY_READING, guards_entry=True)
+    revision = Revision(number, json.dumps(data), reading=RELAY_READING, guards_entry=guards_entry)
     return LoadedRevision(revision, RENDERER.parse_text(revision, "file"))
 
 
 class TwoRevisions:
     """`both`: edits of both revisions."""
 
-    def __init__(self, edits: Edits, both: Edits | None = None) -> None:
-        self.loaded = old, new = load(1, both or {}), load(2, both or {}, edits)
+    def __init__(self, edits: Edits, both: Edits | None = None, *, guards_entry: bool = True) -> None:
+        old = load(1, both or {}, guards_entry=guards_entry)
+        new = load(2, both or {}, edits, guards_entry=guards_entry)
+        self.loaded = old, new
         self.old, self.new = old.revision.id, new.revision.id
         rendered = {loaded.revision.id: RENDERER.render_revision(loaded, new) for loaded in (old, new)}
         self.state = state = NodeState({}, node_name="a", etcd_available=True, cluster_synced=True)

@@ -5,9 +5,8 @@ import re
 
 import pytest
 
-from tests.programs.preflight.contexts import CLUSTER, create_context
-from yrnode.config.newer_settings import find_newer_settings
-from yrnode.programs.vllm.preflight.frontend import NAME, check_rust_frontend
+from tests.programs.preflight.contexts import create_context
+from yrnode.programs.vllm.preflight.frontend import check_rust_frontend
 from yrnode.programs.vllm.spec.resumption import prepare_resumption
 from yrnode.programs.vllm.spec.rust_frontend import VARIABLE
 
@@ -79,9 +78,3 @@ def test_the_warning_names_a_key_that_the_frontend_may_ignore(tmp_path, keys, ha
     }
     (found,) = check_rust_frontend(create_context(tmp_path, json.dumps(cluster), path="/usr/bin:/bin"))
     assert ("accept requests without the API key" in found.line) == has_key
-
-
-def test_an_earlier_version_does_not_get_the_name_of_the_check(tmp_path):
-    text = f"{CLUSTER}warn_only: [{NAME}]\n"
-    cluster = create_context(tmp_path, text).host.cluster
-    assert find_newer_settings(cluster, text, "0.5.0", {}) == {f"warn_only: {NAME}": "0.6.0"}

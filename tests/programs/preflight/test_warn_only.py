@@ -12,10 +12,8 @@ from tests.programs.preflight.contexts import CLUSTER, create_context, list_star
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.revisions import change_file
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.blockers import PROTECTIVE, REDUCIBLE, list_reducible_names
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
 from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 from yrnode.programs.host_checks import evaluate_start, find_revision_problem
 
@@ -77,7 +75,6 @@ def test_it_allows_a_start_and_a_rollout_and_still_explains_a_failure(tmp_path: 
     assert (reasons, find_revision_problem(reduced, strict, ())) == ([], "")
     assert any("/no/model" in line and "warn_only has models" in line for line in warnings)
     assert any("/no/model" in line for line in list_start_faults(reduced))
-    assert find_newer_settings(reduced.host.cluster, text, THIRD_VERSION, {}) == {"warn_only": FOURTH_VERSION}
 
 
 def test_reduced_directories_do_not_hide_foreign_data_of_etcd(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import psutil
 from pydantic import BaseModel
 
 from yrnode.api.server import bind_port
+from yrnode.compat.migration.revision_text import parse_former_text, parse_revision_text
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
@@ -24,9 +25,8 @@ from yrnode.deploy.on_host.environment import find_daemon_process, read_environm
 from yrnode.deploy.on_host.rank_paths import find_missing_paths
 from yrnode.deploy.on_host.reversals import Reversal, find_reversal
 from yrnode.model.errors import UsageError
-from yrnode.model.revision import Revision
+from yrnode.model.revision import RELAY_READING, Revision
 from yrnode.model.spec import ComponentSpec, RequiredPort
-from yrnode.model.versions import RELAY_READING
 from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config, keep_reading
@@ -75,8 +75,8 @@ class UsedRevision:
 
     def parse(self) -> Cluster:
         """Return the cluster as the nodes run it. Raises UsageError."""
-        name = f"revision {self.number}"
-        return parse_cluster_file(self.text.encode(), name, _BASE, self.reading, is_stored=True).cluster
+        revision = Revision(self.number, self.text, reading=self.reading, guards_entry=True)
+        return parse_revision_text(revision, f"revision {self.number}", _BASE).cluster
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,9 @@ class Inspection:
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
-    return parse_cluster_file(text.encode(), name, _BASE, is_stored=is_stored).cluster
+    if is_stored:
+        return parse_former_text(text, name, _BASE).cluster
+    return parse_cluster_file(text.encode(), name, _BASE).cluster
 
 
 def differ_beyond_deploy(revision: UsedRevision, text: str) -> bool:

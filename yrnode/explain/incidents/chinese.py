@@ -121,15 +121,10 @@ NOTICES_ZH = {
     "removed": "修订版本 {current} 已移除 {target}，该组将继续运行，直到手动停止。",
     "unapplied": "{nodes} 上的集群文件已修改，但尚未应用；请在相应节点上查看差异。",
     "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
-    "router-breaker": "{nodes} 上的路由仍启用熔断器，少量异常请求即可阻塞所有客户端；请在相应节点上重启路由。",
     "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.guard 并上线。",
     "bare-proxy": (
         "未启用中继：请求包含多个提示词、KV 传输失败或被重计算调度器抢占时，该请求会失败；"
         "请让该命令改用 127.0.0.1 的其他端口，并将其设为 router.relay.router_port。"
-    ),
-    "unprotected-decode": (
-        "{groups} 的 rank 尚未加载中继的最新中间件，发生抢占时可能以状态码 200 返回错误内容；"
-        "请逐组上线，没有待上线的变更时请重启。"
     ),
     "replaced-mounts": "主机已替换 {paths}，{nodes} 上的容器仍使用旧文件；若内容不同，请重启容器（rank 随之重启）。",
     "old-key": "在 {groups} 上线之前，旧的 API 密钥仍然有效。",

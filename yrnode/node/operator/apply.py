@@ -12,10 +12,8 @@ from typing import TYPE_CHECKING, Annotated
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
-from yrnode.config.entry_access import inherit_guard
 from yrnode.config.etcd_access import describe_opening
 from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
-from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.redacted_values import reject_lost_secrets, reject_redacted_values
 from yrnode.config.yaml import parse_yaml
 from yrnode.interface.doc import Doc
@@ -23,28 +21,27 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
+from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.redaction import find_secret_values
 from yrnode.model.replacement import find_successors
-from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
+from yrnode.model.revision import RELAY_READING, CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.text import WARNING_MARK
-from yrnode.model.versions import FIRST_VERSION, READINGS, RELAY_READING, is_before
+from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
 from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
-from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.components.etcd_nodes import STOP_ADVICE
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import list_mount_warnings
 from yrnode.policy.revisions.warnings import list_all_weights_warnings, list_pending_warnings
-from yrnode.programs.health_checks import list_check_versions
 from yrnode.programs.known_secrets import create_redactor, find_secret_comment, omit_file_names
+from yrnode.programs.router.preflight_entry import may_have_client_key
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
@@ -95,25 +92,27 @@ async def apply_revision(
         number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
         known = await list_revisions(sync)
-        latest = _choose_latest_reading(known, snapshot)
-        sources = [each.id for each in ([earlier] if earlier else known)]
-        if request.add_relay and current.cluster.router and current.cluster.router.is_bare:
-            sources = [replace(revision, reading=RELAY_READING).id]
         renderer = sync.library.renderer
-        revision = await asyncio.to_thread(renderer.mark_reading, revision, sources, request.file, latest)
+        sources = [earlier] if earlier else [*known, current.revision]
+        revision = await asyncio.to_thread(renderer.interpret_text, revision, sources, request.file)
+        # Delete in 0.8.0: a first file with a secret is not in etcd, and the nodes take it from their disks again.
+        with_text = not (request.add_relay and await _is_kept_out_of_etcd(sync, current))
+        if request.add_relay and current.cluster.router and current.cluster.router.is_bare:
+            # No edit of a text that etcd must not have could set `router.guard`, so its entry stays open.
+            revision = replace(revision, reading=RELAY_READING, guards_entry=revision.guards_entry and with_text)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
+        if has_other_values:
+            reject_mixed_versions(snapshot, new.cluster)
+            await asyncio.to_thread(reject_closed_entry, _find_entry(sync.library), new.cluster, request.file)
         new = await asyncio.to_thread(add_hash_seeds, new, sync.library.loaded, snapshot)
         is_changed = (
-            new.revision.text != current.revision.text
-            or new.revision.reading != current.revision.reading
+            has_other_values
             or new.revision.scripts_changed_in != current.revision.scripts_changed_in
             or new.revision.hash_seeds != current.revision.hash_seeds
             or snapshot.cluster.current_id != current.revision.id
         )
-        # Delete in 0.8.0: a first file with a secret is not in etcd, and the nodes take it from their disks again.
-        with_text = not (request.add_relay and await _is_kept_out_of_etcd(sync, current))
         exposed = await _check_storage(sync, new, request.file) if is_changed and with_text else []
-        await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
         changes: list[ChangeEffectJson] = []
         warnings = list_all_weights_warnings(snapshot)
         if is_changed:
@@ -176,15 +175,9 @@ def _is_as_exposed(new: LoadedRevision, current: LoadedRevision, problem: str) -
     return is_same and secrets <= known and not find_secret_comment(new.revision.text)
 
 
-def _choose_latest_reading(known: Sequence[Revision], snapshot: Snapshot) -> str:
-    """Return the last reading that all nodes have. An absent node has those that the cluster has used."""
-    for reading in reversed(READINGS):
-        awaited = list_awaited_nodes(reading, snapshot)
-        if any(not is_before(revision.reading, reading) for revision in known):
-            awaited = [node for node in awaited if node in snapshot.cluster.nodes]
-        if not awaited:
-            return reading
-    return FIRST_VERSION
+def _get_meaning(revision: Revision) -> tuple[str, str, bool]:
+    """Return all that determines the values of a revision's text."""
+    return revision.text, revision.reading, revision.guards_entry
 
 
 def _find_older_revision(known: Sequence[Revision], current: Revision, text: str) -> int | None:
@@ -241,9 +234,7 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     reject_redacted_secrets(renderer, current.revision, revision, file)
     reject_fixed_changes(renderer.parse_placed(current.revision, file), cluster, file)
     edited_in = revision.number if library.has_edited_scripts(cluster) else current.revision.scripts_changed_in
-    in_use = (loaded.cluster for loaded in library.loaded.values())
-    guards_entry = inherit_guard(in_use, cluster, was_default=current.revision.guards_entry)
-    revision = replace(revision, scripts_changed_in=edited_in, guards_entry=guards_entry)
+    revision = replace(revision, scripts_changed_in=edited_in)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
     try:
         renderer.render_revision(new, new)
@@ -252,14 +243,37 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     return new
 
 
-def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: str, snapshot: Snapshot) -> None:
-    reached = snapshot.cluster_version.version
-    checks = list_check_versions()
-    applied = find_newer_settings(current.cluster, current.revision.text, reached, checks)
-    for setting, version in find_newer_settings(new.cluster, new.revision.text, reached, checks).items():
-        if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
-            advice = f"it does not run on node {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
-            raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")
+def reject_mixed_versions(snapshot: Snapshot, new: Cluster) -> None:
+    """Raise RequestRejected during an upgrade, because the earlier version may reject or misread another text.
+
+    A daemon that still runs on a removed node does not count.
+    """
+    members = {*snapshot.cluster_nodes, *new.nodes}
+    present = sorted(name for name in snapshot.cluster.nodes if name in members)
+    by_version = group_pairs((snapshot.cluster.nodes[name].version, name) for name in present)
+    if len(by_version) > 1:
+        versions = "; ".join(f"{version} on {shorten_names(nodes)}" for version, nodes in sorted(by_version.items()))
+        problem = f"the cluster file cannot change while the nodes run different versions of yrnode ({versions})"
+        raise RequestRejected(f"apply: {problem}; upgrade the remaining nodes, then run this command again")
+
+
+def _find_entry(library: RevisionLibrary) -> LoadedRevision:
+    """Return the revision that describes the entry. A router that the current one lacks runs until it is stopped."""
+    if library.current.cluster.router is not None:
+        return library.current
+    return library.loaded.get(library.node_state.revisions.router_revision, library.current)
+
+
+def reject_closed_entry(old: LoadedRevision, new: Cluster, file: str) -> None:
+    """Raise UsageError if the default of `router.guard` could lock out the clients of an open entry. Blocks."""
+    before = old.cluster.router
+    if before is None or not before.is_open or new.router is None or not new.router.is_guarded_by_default:
+        return
+    # A script that has failed may set a key.
+    if old.error or any(may_have_client_key(cluster, old.engine_env) for cluster in (old.cluster, new)):
+        problem = "the endpoint is open now, and by default it would reject clients without the ranks' API key"
+        advice = "set it in the cluster file to true to require the key, or to false to keep the endpoint open"
+        raise UsageError(f"{file}: router.guard: {problem}; {advice}")
 
 
 def reject_redacted_secrets(renderer: Renderer, current: Revision, new: Revision, file: str) -> None:

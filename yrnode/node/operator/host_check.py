@@ -11,7 +11,6 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
 from yrnode.node.revisions.served_files import has_served
-from yrnode.node.revisions.startup import guards_by_default
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import specs as components
 from yrnode.programs.base.preflight.directories import is_node_running
@@ -22,9 +21,6 @@ from yrnode.programs.router.preflight_entry import check_entry
 from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.programs.vllm.preflight import vllm_config
 from yrnode.store.connect import check_client_settings
-from yrnode.util import threads
-
-STATE_TIMEOUT_S = 5.0
 
 
 def create_context(
@@ -45,7 +41,7 @@ def create_context(
 def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:
     """Run all checks of this host, and `compare_nodes` if a daemon runs."""
     findings = run_all_checks(context, compare_nodes if _is_daemon_running(context.host) else None)
-    findings += check_entry(context, guards_by_default=not _is_open_by_default(context.host))
+    findings += check_entry(context)
     findings += check_proxy(context.host.cluster)
     if not is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
@@ -53,18 +49,6 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     elif context.is_trial:
         findings += vllm_config.report_unchecked_groups(context, "a quick check does not ask vLLM")
     return apply_warn_only(findings, context.host.cluster)
-
-
-def _is_open_by_default(host: Host) -> bool:
-    """Whether `router.guard` is off by default in the cluster that has run here, or else in a new one.
-
-    False if this user cannot read the node's state.
-    """
-    read = partial(guards_by_default, host.directories.state_dir, host.cluster)
-    try:
-        return threads.call_with_timeout(read, STATE_TIMEOUT_S) is False
-    except OSError:
-        return False
 
 
 def _omit_missing_certificates(cluster: Cluster) -> Cluster:

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from yrnode.model.formats import Extensible
 from yrnode.model.limits import Name
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import Revision, RolloutState, get_number
@@ -17,7 +16,7 @@ from yrnode.store.saved_file import SavedFile
 
 
 @dataclass(frozen=True)
-class SavedRevisions(Extensible):
+class SavedRevisions:
     """The saved part of `RevisionView`.
 
     `current`: empty until the node has a revision. `file`, `node`: what the daemon was started with.

@@ -210,7 +210,6 @@ class RevisionLibrary:
             revisions.check_limits,
             revisions.replacements,
             revisions.check.revision if is_accepted else self.saved.last_accepted,
-            unknown_fields=self.saved.unknown_fields,
         )
         latest, save = self._saving or (None, None)
         if save is None or latest != state or (save.done() and save.exception()):

@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from yrnode.compat.migration.revision_text import parse_revision_text
 from yrnode.config import layout
+from yrnode.config.bare_proxy import has_bare_proxy
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_access import needs_warning
 from yrnode.config.file_permissions import find_world_writable_files
-from yrnode.config.first_defaults import fill_first_defaults
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
-from yrnode.config.proxy_hazards import find_proxy_hazards
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.replacement import Replacement, Replacements
-from yrnode.model.revision import Revision, find_reading, name_revision
+from yrnode.model.revision import Revision, name_revision
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import READINGS, RELAY_READING, SECOND_VERSION, STORED_READINGS, is_before, parse_version
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
@@ -47,13 +46,8 @@ class LoadedRevision:
     error: str = ""
 
     def select_settings(self, current: LoadedRevision) -> RevisionSettings:
-        """Return the settings that a rollout compares.
-
-        They are compared as by the yrnode that has applied `current`, so an upgrade makes no rollout pending.
-        """
+        """Return the settings that a rollout compares."""
         merged = merge_current_keys(self.cluster, current.cluster)
-        if is_before(current.revision.version, SECOND_VERSION):
-            merged = fill_first_defaults(merged)
         return select_revision_settings(merged, current.cluster.active_nodes, self.revision.scripts_changed_in)
 
 
@@ -70,24 +64,24 @@ class Renderer:
     caller_env: Mapping[str, str]
     replacements: Replacements = field(default_factory=Replacements)
 
-    def parse_file(self, revision: Revision, name: str, *, is_stored: bool = True) -> ClusterFile:
+    @property
+    def _base(self) -> Path:
+        return Path(self.file).absolute().parent
+
+    def parse_file(self, revision: Revision, name: str) -> ClusterFile:
         """Parse the text of a revision, which messages call `name`. Raises UsageError."""
-        if revision.reading not in STORED_READINGS:
-            raise UsageError(f"{name}: it needs the parsing rules of yrnode {revision.reading}")
-        base = Path(self.file).absolute().parent
-        return parse_cluster_file(revision.text.encode(), name, base, revision.reading, is_stored=is_stored)
+        return parse_revision_text(revision, name, self._base)
 
-    def mark_reading(self, new: Revision, known: Iterable[str], name: str, latest: str = READINGS[-1]) -> Revision:
-        """Return the revision with the reading of its text.
+    def interpret_text(self, new: Revision, known: Sequence[Revision], name: str) -> Revision:
+        """Return the revision with the meaning of its text: that of the last `known` one that has it, or today's.
 
-        A text keeps the reading that it has in the `known` revisions. `latest`: the last reading that all nodes have.
         `name`: for messages. Raises UsageError.
         """
-        stored = find_reading(new.text, known)
-        reading = stored if stored == RELAY_READING else min(stored or latest, latest, key=parse_version)
-        found = self.parse_file(replace(new, reading=reading), name, is_stored=stored is not None)
+        if stored := next((each for each in reversed(known) if each.text == new.text), None):
+            return replace(new, reading=stored.reading, guards_entry=stored.guards_entry)
+        found = parse_cluster_file(new.text.encode(), name, self._base)
         found.reject_relay_errors()
-        return replace(new, reading=found.reading)
+        return replace(new, reading=found.reading, guards_entry=True)
 
     def parse_text(self, revision: Revision, name: str) -> Cluster:
         """Return its values as they are written. `name`: for messages. Raises UsageError."""
@@ -207,9 +201,9 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         ),
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),
-        is_entry_open=bool(cluster.router and cluster.router.guard is None and not current.revision.guards_entry),
+        is_entry_open=bool(cluster.router and cluster.router.is_left_open),
         has_bare_router=bool(cluster.router and cluster.router.is_bare),
-        proxy_hazards=find_proxy_hazards(cluster),
+        has_bare_proxy=has_bare_proxy(cluster),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         error=loaded.error,
         spares=build_spare_settings(cluster),

@@ -13,9 +13,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import Revision, find_reading, get_number, list_hashes, name_revision
+from yrnode.model.revision import FIRST_READING, Revision, find_reading, get_number, list_hashes, name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
@@ -139,7 +138,10 @@ class RevisionSync:
         needed = policy.list_needed_revisions(self.node_state.create_snapshot(0.0))
         loaded, unavailable = await self._load_needed(needed | {chosen})
         if before.is_provisional and chosen == before.current and chosen in loaded:
-            loaded[chosen] = replace(loaded[chosen], revision=self._copy_guard(loaded[chosen].revision))
+            revision = self._copy_guard(loaded[chosen].revision)
+            if revision != loaded[chosen].revision:
+                cluster = await asyncio.to_thread(library.renderer.parse_revision, revision)
+                loaded[chosen] = replace(loaded[chosen], revision=revision, cluster=cluster)
         prepared = await library.prepare_revisions(chosen, loaded, unavailable)
         if prepared.current != chosen or not policy.should_make_current(chosen, before, is_stored=is_stored):
             library.use_revisions(prepared)
@@ -180,7 +182,7 @@ class RevisionSync:
             self._seen_in_etcd[revision_id] = connection
         if revision is None:
             text = await self.validator.read_own_file()
-            reading = find_reading(text, [revision_id]) or FIRST_VERSION
+            reading = find_reading(text, revision_id) or FIRST_READING
             stored = self.node_state.cluster.current_revision
             seeds = stored.hash_seeds if stored and stored.id == revision_id else {}
             revision = self._copy_guard(Revision(get_number(revision_id), text, reading=reading, hash_seeds=seeds))

@@ -13,21 +13,20 @@ from pathlib import Path
 
 from yrnode import __version__
 from yrnode.compat.migration.format_mark import reject_later_format
+from yrnode.compat.migration.revision_text import parse_revision_text
 from yrnode.compat.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
-from yrnode.config.entry_access import guards_first_router
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_file, read_text
+from yrnode.config.load import ClusterFile, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, read_image_stage, read_own_image
 from yrnode.config.paths import find_file
 from yrnode.config.yaml import list_texts, parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import Revision, RevisionCheck, find_reading
-from yrnode.model.versions import FIRST_VERSION
+from yrnode.model.revision import FIRST_READING, Revision, RevisionCheck, list_hashes
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scripts
 from yrnode.node.revisions.installation import install_saved_revisions
 from yrnode.node.revisions.library import RevisionLibrary
@@ -82,7 +81,8 @@ def find_local_config(
         found = keep_reading(found, renderer.state_dir)
         origin = f"the first start on {name}"
         first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
-        first = replace(first, guards_entry=guards_by_default(renderer.state_dir, found.cluster))
+        router = found.cluster.router
+        first = replace(first, guards_entry=router is None or not router.is_left_open)
         return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
@@ -91,36 +91,29 @@ def find_local_config(
 
 
 def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
-    """Return the file as the node reads it: a text that it has run keeps its reading. Raises UsageError."""
+    """Return the file as the node reads it: a text that it has run keeps its meaning. Raises UsageError."""
     if found.is_read_alike:
         return found
-    reading = _find_saved_reading(found.text, state_dir)
-    if reading is None:
+    saved = _find_saved_revision(found.text, state_dir)
+    if saved is None:
         found.reject_relay_errors()
         return found
-    base = found.path.absolute().parent
-    return parse_cluster_file(found.text.encode(), str(found.path), base, reading, is_stored=True)
+    return parse_revision_text(saved, str(found.path), found.path.absolute().parent)
 
 
-def _find_saved_reading(text: str, state_dir: Path) -> str | None:
+def _find_saved_revision(text: str, state_dir: Path) -> Revision | None:
+    """Return the newest one that has the text."""
+    files = RevisionFiles(state_dir)
+    hashes = list_hashes(text)
     try:
-        known = RevisionFiles(state_dir).list_ids()
-        # Format 1 has no revisions, so the file stands for what has run.
-        return FIRST_VERSION if not known and _had_first_format(state_dir) else find_reading(text, known)
+        known = files.list_ids()
+        if not known and _had_first_format(state_dir):
+            # Format 1 has no revisions, so the file stands for what has run.
+            return Revision(1, text, reading=FIRST_READING, guards_entry=False)
+        return next(filter(None, (files.load_text(each) for each in known if each.endswith(hashes))), None)
     except PermissionError:
         # No daemon starts with such a directory, and the host checks name the cause.
         return None
-
-
-def guards_by_default(state_dir: Path, new: Cluster) -> bool:
-    """Return the default of `router.guard` for the cluster that has run here, or else for the `new` one."""
-    files = RevisionFiles(state_dir)
-    try:
-        newest = next(filter(None, map(files.load_text, files.list_ids())), None)
-        return newest.guards_entry if newest else not _had_first_format(state_dir) and guards_first_router(new)
-    except PermissionError:
-        # No daemon starts with such a directory, and the host checks name the cause.
-        return True
 
 
 def _had_first_format(state_dir: Path) -> bool:
@@ -153,7 +146,7 @@ def _load_saved(renderer: Renderer) -> LocalConfig | None:
     if saved.node != renderer.node or (current := files.load_text(saved.current)) is None:
         return None
     renderer = replace(renderer, replacements=saved.replacements)
-    # An older yrnode may be unable to read it, and then starts from its file.
+    # With a revision that it cannot read, the node starts from its file.
     with contextlib.suppress(UsageError):
         newest = renderer.parse_revision(current)
         older = map(renderer.parse_revision, filter(None, map(files.load_text, files.list_ids())))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from yrnode.config import proxy_hazards
+from yrnode.config.bare_proxy import BARE_PROXY, BARE_PROXY_ADVICE, has_bare_proxy
 from yrnode.config.cluster import Cluster
 from yrnode.programs.base.preflight.finding import Finding
 
@@ -12,6 +12,5 @@ NAME = "router's responses"
 
 
 def check_proxy(cluster: Cluster) -> Iterator[Finding]:
-    hazards = proxy_hazards.find_proxy_hazards(cluster)
-    if hazards.lacks_relay:
-        yield Finding.warning(NAME, proxy_hazards.BARE_PROXY, advice=proxy_hazards.BARE_PROXY_ADVICE)
+    if has_bare_proxy(cluster):
+        yield Finding.warning(NAME, BARE_PROXY, advice=BARE_PROXY_ADVICE)
