@@ -1,6 +1,7 @@
 """Earlier releases of yrnode, built from the history of this repository."""
 
 import fcntl
+import re
 import shutil
 import subprocess
 import sys
@@ -56,6 +57,14 @@ def build_release(commit):
     return home / "bin"
 
 
+def _write_metadata(source, packages):
+    """Record the release's own dependencies. Its `deploy` would otherwise try to bundle those of this checkout."""
+    listed = re.search(r"(?ms)^dependencies = \[(.*?)\]$", (source / "pyproject.toml").read_text())[1]
+    lines = ["Name: yrnode", *(f"Requires-Dist: {each}" for each in re.findall(r'"(.+?)"', listed))]
+    (packages / "yrnode.dist-info").mkdir()
+    (packages / "yrnode.dist-info/METADATA").write_text("\n".join(lines))
+
+
 def _install(commit, home):
     source = home / "source"
     python = home / "bin" / "python"
@@ -67,6 +76,7 @@ def _install(commit, home):
     packages = Path(sysconfig.get_path("purelib"))
     own_packages = home / packages.relative_to(sys.prefix)
     (own_packages / "release.pth").write_text(f"{source}\n{packages}\n")
+    _write_metadata(source, own_packages)
     if commit in (FORMAT_1, FORMAT_2):
         shutil.copy(pidfd_functions.__file__, own_packages)
         (own_packages / "pidfd.pth").write_text("import pidfd_functions; pidfd_functions.install()\n")
