@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from tests.support.waiting import scale
-from yrnode.util.threads import Lane, ThreadPool
+from yrnode.util.threads import Lane, ThreadPool, call_in_parallel
 
 
 def test_blocked_calls_do_not_use_up_the_pool():
@@ -42,3 +42,20 @@ async def test_a_lane_works_after_an_error():
     with pytest.raises(ValueError, match="x"):
         await lane.run(int, "x")
     assert await lane.run(int, "7") == 7
+
+
+def test_parallel_calls_are_yielded_as_they_end_and_an_error_stops_no_other():
+    thawed = threading.Event()
+    ended = call_in_parallel({"slow": thawed.wait, "bad": lambda: int("x"), "last": lambda: 7}, limit=2)
+    name, future = next(ended)
+    assert (name, type(future.exception())) == ("bad", ValueError)
+    assert next(ended)[1].result() == 7
+    thawed.set()
+    assert [name for name, _ in ended] == ["slow"]
+
+
+def test_no_call_starts_beyond_the_limit_or_after_the_timeout():
+    thawed, began = threading.Event(), threading.Event()
+    assert list(call_in_parallel({"blocked": thawed.wait, "next": began.set}, limit=1, timeout_s=0.1)) == []
+    thawed.set()
+    assert not began.wait(0.1)

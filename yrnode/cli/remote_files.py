@@ -7,11 +7,11 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import PurePosixPath
-from queue import SimpleQueue
 
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.collect.archive import AddFile
 from yrnode.collect.collector import MANIFEST, MAX_TOTAL_BYTES, Entry
+from yrnode.util.threads import call_in_parallel
 
 MAX_PARALLEL_NODES = 8
 MAX_NODE_BYTES = MAX_TOTAL_BYTES + 16 * 1024**2
@@ -57,32 +57,18 @@ def add_received_files(node: str, files: Iterable[Mapping[str, str]], add_file: 
 
 def collect_nodes(collectors: Mapping[str, Collector], add_file: AddFile) -> tuple[list[Entry], dict[str, str]]:
     """Add the files of each node to a directory with its name. Return the entries, and why nodes are missing."""
-    pending = iter(list(collectors))
-    results: SimpleQueue[tuple[str, list[Entry] | Exception]] = SimpleQueue()
     archive_lock = threading.Lock()
 
     def add_node_file(node: str, name: str, data: bytes) -> None:
         with archive_lock:
             add_file(f"{node}/{name}", data)
 
-    def collect_pending() -> None:
-        for node in pending:
-            try:
-                results.put((node, collectors[node](partial(add_node_file, node))))
-            except Exception as e:
-                results.put((node, e))
-
-    for _ in range(MAX_PARALLEL_NODES):
-        # A daemon thread does not delay the end of this process after Ctrl-C.
-        threading.Thread(target=collect_pending, daemon=True).start()
+    calls = {node: partial(collect, partial(add_node_file, node)) for node, collect in collectors.items()}
     entries = []
     gaps = {}
-    for _ in collectors:
-        node, result = results.get()
-        if isinstance(result, PeerError):
-            gaps[node] = result.reason
-        elif isinstance(result, Exception):
-            raise result
-        else:
-            entries += [Entry(f"{node}/{entry.name}", entry.bytes, entry.error) for entry in result]
+    for node, future in call_in_parallel(calls, MAX_PARALLEL_NODES):
+        try:
+            entries += [Entry(f"{node}/{entry.name}", entry.bytes, entry.error) for entry in future.result()]
+        except PeerError as e:
+            gaps[node] = e.reason
     return sorted(entries, key=lambda entry: entry.name), dict(sorted(gaps.items()))

@@ -3,11 +3,10 @@
 import contextlib
 import json
 import os
-import queue
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from yrnode.collect.archive import AddFile
 from yrnode.model.redaction import Redactor
 from yrnode.process.paths import open_regular
 from yrnode.programs.base.preflight.command import run_command
+from yrnode.util.threads import call_in_parallel
 
 TIMEOUT_S = 120.0
 MAX_PARALLEL_READS = 4
@@ -54,34 +54,20 @@ def collect_sources(
 ) -> list[Entry]:
     """Add all sources and a manifest. What was not read in time is missing, such as files of a dead network share."""
     started_at = time.monotonic()
-    pending = iter(list(sources.items()))
-    missing = set(sources)
-    # Bounded, so that the files do not pile up in memory.
-    results: queue.Queue[tuple[str, bytes, str]] = queue.Queue(MAX_PARALLEL_READS)
+    reads = {name: partial(_read_source, source, redact) for name, source in sources.items()}
     entries: list[Entry] = []
     total_bytes = 0
-
-    def read_pending() -> None:
-        for name, source in pending:
-            if time.monotonic() - started_at < timeout_s:
-                results.put((name, *_read_source(source, redact)))
-
-    for _ in range(MAX_PARALLEL_READS):
-        # A daemon thread does not delay the end of this process if it hangs.
-        threading.Thread(target=read_pending, daemon=True).start()
-    try:
-        while missing:
-            name, data, error = results.get(timeout=max(0.0, started_at + timeout_s - time.monotonic()))
-            missing.remove(name)
-            if not error and total_bytes + len(data) > MAX_TOTAL_BYTES:
-                error = f"skipped: the archive already has {total_bytes // 1024**2} MB of other files"
-            if not error:
-                add_file(name, data)
-                total_bytes += len(data)
-            error = redact(" ".join(error.split()))[:_MAX_ERROR_LENGTH]
-            entries.append(Entry(name, 0 if error else len(data), error))
-    except queue.Empty:
-        entries += [Entry(name, error=f"not read within {timeout_s:g} s") for name in missing]
+    for name, future in call_in_parallel(reads, MAX_PARALLEL_READS, timeout_s):
+        data, error = future.result()
+        if not error and total_bytes + len(data) > MAX_TOTAL_BYTES:
+            error = f"skipped: the archive already has {total_bytes // 1024**2} MB of other files"
+        if not error:
+            add_file(name, data)
+            total_bytes += len(data)
+        error = redact(" ".join(error.split()))[:_MAX_ERROR_LENGTH]
+        entries.append(Entry(name, 0 if error else len(data), error))
+    missing = sources.keys() - {entry.name for entry in entries}
+    entries += [Entry(name, error=f"not read within {timeout_s:g} s") for name in missing]
     entries.sort(key=lambda entry: entry.name)
     duration_s = round(time.monotonic() - started_at, 1)
     manifest = {**metadata, "duration_s": duration_s, "files": [asdict(entry) for entry in entries]}

@@ -9,16 +9,20 @@ So each caller blocks at most one thread, and the pool needs no limit that block
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from functools import partial
+from itertools import islice
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
 MAX_IDLE_THREADS = 8
 FLUSH_TIMEOUT_S = 5.0
 """How long the end of the process waits for writes."""
+SIGNAL_PERIOD_S = 0.5
 T = TypeVar("T")
 _Call = tuple[Future[Any], Callable[[], Any]]
 
@@ -127,6 +131,29 @@ def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T | None:
     """
     future = POOL.submit(function)
     return future.result() if wait([future], timeout_s).done else None
+
+
+def call_in_parallel(
+    calls: Mapping[str, Callable[[], T]], limit: int, timeout_s: float = math.inf
+) -> Iterator[tuple[str, Future[T]]]:
+    """Run up to `limit` calls at a time, and yield the name and the future of each when it has ended.
+
+    A call starts only while the caller iterates, and none after the timeout. A blocked one does not delay the end of
+    the process. It is for commands, which have no event loop.
+    """
+    deadline = time.monotonic() + timeout_s
+    waiting = iter(calls.items())
+    running: dict[Future[T], str] = {}
+    while (remaining_s := deadline - time.monotonic()) > 0:
+        for name, call in islice(waiting, limit - len(running)):
+            future: Future[T] = Future()
+            running[future] = name
+            threading.Thread(target=_run_call, args=(future, call), daemon=True).start()
+        if not running:
+            return
+        # A signal that reaches another thread does not interrupt a wait, and is handled only after it.
+        for ended in wait(running, min(remaining_s, SIGNAL_PERIOD_S), FIRST_COMPLETED).done:
+            yield running.pop(ended), ended
 
 
 def call_when_done(future: Future[Any], callback: Callable[[], object]) -> None:

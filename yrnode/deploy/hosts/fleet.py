@@ -5,15 +5,15 @@ from __future__ import annotations
 import contextlib
 import resource
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from typing import Protocol, TypeVar
 
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.grouping import group_pairs
+from yrnode.util.threads import call_in_parallel
 
 MAX_PARALLEL = 64
-SIGNAL_PERIOD_S = 0.5
 
 
 class Named(Protocol):
@@ -43,19 +43,12 @@ def run_on_all(hosts: Sequence[H], work: Callable[[H], T]) -> dict[str, T]:
 
     Raises HostsFailed after all have ended.
     """
-    pool = ThreadPoolExecutor(MAX_PARALLEL)
-    try:
-        futures = {host.name: pool.submit(work, host) for host in hosts}
-        # A signal that reaches another thread does not interrupt a wait, and is handled only after it.
-        while wait(futures.values(), SIGNAL_PERIOD_S).not_done:
-            pass
-        errors = {name: future.exception() for name, future in futures.items()}
-    finally:
-        # After Ctrl-C, the threads end when their connections are closed.
-        pool.shutdown(wait=False, cancel_futures=True)
+    calls = {host.name: partial(work, host) for host in hosts}
+    futures = dict(call_in_parallel(calls, MAX_PARALLEL))
+    errors = {name: futures[name].exception() for name in calls}
     if problems := [(name, str(error)) for name, error in errors.items() if isinstance(error, CommandFailed)]:
         raise HostsFailed(problems)
-    return {name: future.result() for name, future in futures.items()}
+    return {name: futures[name].result() for name in calls}
 
 
 @contextlib.contextmanager
