@@ -67,7 +67,6 @@ class Document:
     """The text of each value that has no quotes."""
     slips: Mapping[int, str] = field(default_factory=dict)
     """By line: a complete message about valid YAML that is probably a typing error."""
-    value_count: int = 0
     glued: frozenset[KeyPath] = frozenset()
     """The items of lists that follow a comma without a space."""
 
@@ -120,7 +119,7 @@ def reject_large_file(content: bytes, file: str) -> None:
 def parse_yaml(content: bytes, file: str, *, is_stored: bool = False) -> Document:
     """Parse one YAML document, which must be a mapping. Raises UsageError with one line for each problem.
 
-    `is_stored`: it is a revision, to which only the limits apply that every version has had.
+    `is_stored`: it is a revision, which must open even if its texts or numbers are too long for a new file.
     """
     reject_large_file(content, file)
     try:
@@ -141,9 +140,7 @@ def _read_document(text: str, file: str, is_stored: bool) -> Document:
     if not isinstance(data, dict):
         line = node.start_mark.line + 1
         raise UsageError(f"{file}:{line}: the file must be a mapping; use keys such as cluster: demo")
-    return Document(
-        file, data, reader.lines, reader.unquoted, reader.slips, reader.value_count, frozenset(reader.glued)
-    )
+    return Document(file, data, reader.lines, reader.unquoted, reader.slips, frozenset(reader.glued))
 
 
 @functools.lru_cache(maxsize=2)
@@ -216,7 +213,7 @@ class _Reader:
         self._text = text
         self._is_stored = is_stored
         self._text_length = 0
-        self.value_count = 0
+        self._value_count = 0
         self.lines: dict[KeyPath, int] = {}
         self.unquoted: dict[KeyPath, str] = {}
         self.slips: dict[int, str] = {}
@@ -298,10 +295,10 @@ class _Reader:
                         yield name, key, item
 
     def _count_value(self, node: Any, depth: int) -> None:
-        self.value_count += 1
+        self._value_count += 1
         if depth > limits.MAX_DEPTH:
             raise LimitExceeded(node.start_mark.line + 1, TOO_DEEP)
-        if self.value_count > limits.MAX_VALUES:
+        if self._value_count > limits.MAX_VALUES:
             raise LimitExceeded(node.start_mark.line + 1, TOO_MANY_VALUES)
 
     def _count_text(self, node: Any) -> None:
