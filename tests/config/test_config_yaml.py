@@ -54,6 +54,11 @@ def test_merged_keys_are_overridden_and_keep_their_line() -> None:
     assert document.line(("c", "w")) == 6
 
 
+@pytest.mark.filterwarnings("error")
+def test_an_anchor_is_defined_again_without_a_warning() -> None:
+    assert read("a: &x 1\nb: *x\nc: &x secret\nd: *x\n").data == {"a": 1, "b": 1, "c": "secret", "d": "secret"}
+
+
 def test_chinese_text_and_a_byte_order_mark_are_fine() -> None:
     document = parse_yaml("\ufeff# 集群\n模型: /数据/模型  # 路径\n".encode(), "集群.yaml")
     assert document.data == {"模型": "/数据/模型"}

@@ -38,4 +38,6 @@ def create_parser() -> YAML:
     """Create a YAML parser for one text. It raises LimitExceeded besides its own errors."""
     parser = YAML(typ="safe", pure=True)
     parser.Scanner = _LimitedScanner
+    # YAML allows an anchor to be defined again. The warning would print both lines, with any secret in them.
+    parser.composer.warn_double_anchors = False
     return parser
