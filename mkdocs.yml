@@ -26,6 +26,7 @@ plugins:
         guides/uninstall.md: guides/deploy.md
         reference/blockers.md: reference/checks.md
         reference/connectors.md: reference/ranks.md
+        reference/deprecated.md: guides/upgrading.md
         reference/init.md: reference/deploy.md
         reference/limits.md: reference/hosts.md
         reference/test-requests.md: reference/checks.md

@@ -419,11 +419,11 @@ groups:
           runbook: docs/runbook.md#yrnodecertificateexpires
 
       # It comes last, because it reads the other alerts: a problem is left to its specific alert while that is pending
-      # or firing. Daemons before 0.6.0 have only the second metric.
+      # or firing.
       - alert: YrnodeActionNeeded
         expr: >-
           max by (incident, kind, problem_node) (
-            (yrnode_action_needed or yrnode_incident_action_needed)
+            yrnode_action_needed
             unless on (specific_alert) label_replace(ALERTS, "specific_alert", "$1", "alertname", "(.+)")
           ) == 1
         for: 1m

@@ -219,8 +219,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="yrnode", node="a"}', values: '1x90'}
-      - {series: 'yrnode_incident_action_needed{node="a", incident="serve/5"}', values: '0x19 1x10'}
-      - {series: 'yrnode_incident_action_needed{node="b", incident="serve/5"}', values: '0x19 1x10'}
+      - {series: 'yrnode_action_needed{node="a", incident="serve/5"}', values: '0x19 1x10'}
+      - {series: 'yrnode_action_needed{node="b", incident="serve/5"}', values: '0x19 1x10'}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 20m, exp_samples: []}
       - expr: 'count by (alertname, incident) (ALERTS{alertstate="firing"})'

@@ -99,7 +99,7 @@ def samples(node: FakeNodeHandle) -> dict[tuple[str, ...], float]:
         (
             s.name,
             s.labels["component"],
-            *(v for k, v in s.labels.items() if k not in ("node", "component", "tier", "plane", "what")),
+            *(v for k, v in s.labels.items() if k not in ("node", "component", "tier")),
         ): (s.value)
         for s in found
     }

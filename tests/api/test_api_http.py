@@ -74,7 +74,7 @@ async def test_metrics_are_prometheus_text(tcp):
     async with tcp.get("/metrics") as r:
         assert r.headers["Content-Type"].startswith("text/plain; version=0.0.4")
         text = await r.text()
-    assert 'yrnode_component_ready{component="etcd",node="n0",plane="store",tier="etcd"} 1.0' in text
+    assert 'yrnode_component_ready{component="etcd",node="n0",tier="etcd"} 1.0' in text
 
 
 def emit(node, *names):

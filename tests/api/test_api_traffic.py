@@ -10,7 +10,7 @@ from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
-from yrnode.model.traffic import STEPS, Flow, NodeTraffic, RelayCounts, RelayErrors, Traffic
+from yrnode.model.traffic import STEPS, ClientTraffic, Flow, NodeTraffic, RelayCounts, RelayErrors, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
@@ -142,7 +142,8 @@ def test_figures_that_need_a_missing_node_are_unknown():
 
 
 def add_relay(report, errors):
-    return replace(report, relay=RelayCounts(), relay_errors=errors)
+    clients = ClientTraffic(Flow(requests=0.5, errors=errors.rate)) if errors else None
+    return replace(report, relay=RelayCounts(), relay_errors=errors, clients=clients)
 
 
 FAILING = NodeTraffic({"d": Traffic(Flow(1, 50, 7), 0, 0, 0)}, {"d": ((1, 50, 7),)})

@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.api.fake_node_handle import snapshot
-from tests.api.test_api_traffic import CLUSTER, DECODE, DIRECT, PREFILL, add_relay, format_traffic
+from tests.api.test_api_traffic import CLUSTER, DECODE, DIRECT, PREFILL, format_traffic
 from tests.relay.test_busy_relay import create_link
 from tests.relay.test_relay import count_up
 from tests.relay.test_retries import relay_before_ranks
@@ -147,7 +147,6 @@ WHOLE = create_stream(is_stream=False, ttft_s=None, wait_s=5.0)
         (add_records(PREFILL, *[STREAM] * 10), [STREAM, LOST_STREAM] * 10, "1 50 0.5 3 4 1.8 s 50 ms"),
         pytest.param(add_records(PREFILL), [WHOLE] * 40, "2 50 0 3 4 7.1 s 20 ms", id="no streams"),
         pytest.param(add_records(DIRECT), [STREAM] * 40, "2 50 4 2 0 1.8 s 50 ms", id="a group without a router"),
-        pytest.param(add_relay(PREFILL, RelayErrors(3)), [STREAM], "1 50 3 3 4 2.1 s 20 ms", id="an earlier relay"),
     ],
 )
 def test_the_row_of_the_clients_has_what_the_relays_have_recorded(other, records, row):

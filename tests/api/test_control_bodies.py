@@ -15,7 +15,7 @@ RELEASED = {
     "recover-etcd": ({"dry_run": 1}, {"dry_run": True}),
     "notify": ({"test": 0}, {"test": False}),
 }
-"""A body that each of these routes accepted in 0.5.0, and the values that it stands for."""
+"""A body that each of these routes accepts, and the values that it stands for."""
 
 
 @pytest.fixture

@@ -124,8 +124,7 @@ async def test_a_drill_passes_only_if_the_expected_components_restart(
     exit_code, out, _ = await command
     result = json.loads(out)
     assert (exit_code, result["passed"], result["restarted"]) == (code, not code, list(names))
-    assert ",".join(result) == "drill,target,detected_ms,recovered_ms,restarted,untouched,passed,reason,why"
-    assert result["why"] == result["reason"]
+    assert ",".join(result) == "drill,target,detected_ms,recovered_ms,restarted,untouched,passed,reason"
     assert [(verb, target, reason) for verb, target, _, reason in node.asked] == [("drill-kill", "worker", "test")]
 
 

@@ -245,7 +245,7 @@ def test_a_hit_whose_load_has_failed_is_not_ok(error, status):
 def test_verify_fails_for_lasting_errors_and_for_those_of_its_own_requests(age_s, is_lasting, passes, monkeypatch):
     monkeypatch.setattr(verify_features, "time", SimpleNamespace(monotonic=lambda: 10, sleep=lambda _: None))
     feature = {"feature": "external cache", "error": "no link", "error_age_s": age_s, "is_lasting": is_lasting}
-    status = {"components": {RANK: {"unproven": [feature]}, "of an earlier version": {}}}
+    status = {"components": {RANK: {"unproven": [feature]}}}
     ranks = verify_features.add_logged_errors(
         [RankReport(RANK, "ok", "ok", external_cache="ok")], [lambda: status], 0
     )

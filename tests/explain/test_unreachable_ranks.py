@@ -90,7 +90,7 @@ def test_no_remedy_restarts_what_the_router_cannot_reach(groups, restarts):
 
 
 @pytest.mark.parametrize("is_published", [True, False])
-def test_one_problem_advises_no_restart_even_for_an_older_router(is_published):
+def test_one_problem_advises_no_restart_even_if_the_node_has_not_published_it(is_published):
     (found,) = detect_unreachable_ranks(fail_probes(SILENT)).values()
     problems = (Problem(replace(found.cause, node="s"), NodeTime(ME)),) if is_published else ()
     s = replace(create_routers("s", problems=problems, **REMOVED), unrouted_since={"s": 70.0})

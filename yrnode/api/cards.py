@@ -1,6 +1,6 @@
 """Build the card of an incident, a problem, a repeated fault or a notice: a title, and lines with a role.
 
-Cards are made of the JSON status, so a command can also make them for a daemon of an earlier version.
+Cards are made of the JSON status, so the daemon and the commands make the same ones.
 `card_text.py`, `notification_text.py`, `web_page.py` and `web/cards.js` only lay them out.
 
     role       example
@@ -133,8 +133,7 @@ class CardWriter:
 
     def _write_incident(self, incident: IncidentFactsJson, level: str, lines: list[CardLineJson]) -> CardJson:
         details = [_create_line("detail", detail) for detail in self._list_details(*incident["culprits"])]
-        # A daemon before version 0.3.0 has no such key.
-        if request := incident.get("deadly_request"):
+        if request := incident["deadly_request"]:
             details.append(_create_line("field", request, self._choose("caused by request", "引发故障的请求")))
         title = self._describe_culprits(incident)
         return _create_card("incident", incident["name"], level, title, details + lines)
@@ -163,8 +162,7 @@ class CardWriter:
 
     def _list_repetition_lines(self, incident: IncidentFactsJson, own: AdviceJson | None) -> list[CardLineJson]:
         """Return the lines about a repeated fault. `own`: the advice of the incident, which is shown only once."""
-        # A daemon of version 0.1.0 has no such key.
-        if not (repetition := incident.get("repetition")):
+        if not (repetition := incident["repetition"]):
             return []
         advice = repetition["advice"]
         return self.list_patterns(repetition) + (self._list_advice(advice) if advice != own else [])
@@ -255,8 +253,7 @@ def _get_level(advice: AdviceJson) -> str:
 
 
 def _list_commands(source: AdviceJson | NoticeJson) -> list[CardLineJson]:
-    # A daemon of version 0.1.0 has no commands for other nodes.
-    by_node = {"": source["commands"], **source.get("remote_commands", {})}
+    by_node = {"": source["commands"], **source["remote_commands"]}
     return [_create_line("commands", "", node, details=commands) for node, commands in by_node.items() if commands]
 
 

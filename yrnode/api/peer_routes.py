@@ -29,7 +29,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.routing.relay_evidence import TrafficQuery
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.cache_verification import LONG_PROMPT_TIMEOUT_S
-from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, MAX_TOKENS
+from yrnode.programs.vllm.client.prompt_length import MAX_TOKENS
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.spec.verified_rank import describe_rank
 from yrnode.store import codec
@@ -150,9 +150,5 @@ class PeerRoutes:
         rank = self._find_checked_rank(request)
         words = min(parse_number(request, "words"), 2 * MAX_TOKENS)
         timeout_s = parse_number(request, "timeout_ms") / 1000 or LONG_PROMPT_TIMEOUT_S
-        # A client before version 0.3.0 names no length, and expects a shorter prompt if the model rejects one.
-        for length in [words] if words else [FIRST_WORDS // part for part in (1, 2, 4, 8)]:
-            result = await rank.send_prompt(parse_number(request, "seed"), length, timeout_s)
-            if result.is_answered or result.error:
-                break
+        result = await rank.send_prompt(parse_number(request, "seed"), words, timeout_s)
         return web.json_response(asdict(replace(result, error=self._redact(result.error))))

@@ -12,7 +12,7 @@ from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.status_tables import build_relay_table
 from yrnode.cli.table import format_seconds, format_table, print_result
-from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.errors import UsageError
 from yrnode.model.text import sanitize_text
 
 if TYPE_CHECKING:
@@ -34,16 +34,11 @@ def run(args: argparse.Namespace) -> int:
     if args.until is not None and args.until <= args.since:
         raise UsageError("yrnode availability: --until is not after --since; use an earlier --since")
     report = read_availability(DaemonClient(locate_daemon(args)), args.since, args.until)
-    if report is None:
-        raise CommandFailed("availability: this node's daemon is still yrnode 0.1.0; restart yrnode to upgrade it")
     print_result(args, report, format_report(report, args.n))
     return 0
 
 
-def read_availability(client: DaemonClient, since: float, until: float | None = None) -> AvailabilityJson | None:
-    """Read the availability report for this period. Return None from a daemon of version 0.1.0, which has none."""
-    if "single_points" not in client.get_json("/status"):
-        return None
+def read_availability(client: DaemonClient, since: float, until: float | None = None) -> AvailabilityJson:
     end = "" if until is None else f"&until={math.ceil(until)}"
     report: AvailabilityJson = client.get_json(f"/availability?since={math.floor(since)}{end}")
     return report
@@ -59,7 +54,7 @@ def format_report(report: AvailabilityJson, count: int) -> list[str]:
     )
     lines = [f"{title}: {_describe_percent(report)} from {window}", *_describe_requests(report), *notes]
     lines += ["", *_format_totals(report)]
-    if relays := report.get("relays"):
+    if relays := report["relays"]:
         table = build_relay_table(relays)
         lines += ["", *format_table(table.columns, table.rows)]
     disturbed = [interval for interval in reversed(report["intervals"]) if interval["state"] != "serving"]
@@ -79,10 +74,10 @@ def _describe_percent(report: AvailabilityJson) -> str:
 
 
 def _describe_requests(report: AvailabilityJson) -> list[str]:
-    """Return a line with the requests in flight on failed components. A daemon before 0.3.0 reports none."""
-    count = report.get("requests_in_flight", 0)
+    """Return a line with the requests in flight on failed components."""
+    count = report["requests_in_flight"]
     parts = [str(count)] if count else []
-    if unknown := report.get("incidents_without_count", 0):
+    if unknown := report["incidents_without_count"]:
         parts.append(f"an unknown number in {unknown} incident{'s' if unknown > 1 else ''}")
     return [f"requests in flight on failed components: {', and '.join(parts)}"] if parts else []
 

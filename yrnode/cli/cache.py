@@ -150,7 +150,7 @@ def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str
         try:
             return dict(PeerClient(cluster, _COMMAND, _OPEN_PORT).get(node, path, TIMEOUT_S))
         except (UsageError, CommandFailed) as e:
-            # An open port also works without certificates, without root, and with earlier versions.
+            # An open port also works without certificates and without root.
             answer = _query_node(f"{cluster.cluster}/{node}", api, addresses[node], path)
             is_closed = is_loopback(api.rpartition(":")[0].strip("[]")) and not is_loopback(addresses[node])
             reason = e.reason if isinstance(e, PeerError) else str(e).removeprefix(f"{_COMMAND}: ")

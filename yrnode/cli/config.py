@@ -50,8 +50,7 @@ def run(args: argparse.Namespace) -> int:
     if args.what == "history":
         print_result(args, revisions, _format_history(revisions, config))
     elif args.what == "show":
-        # A daemon of version 0.1.0 reports none.
-        print_warnings(revisions[0].get("warnings", ()))
+        print_warnings(revisions[0]["warnings"])
         print_result(args, revisions[0], _format_text(revisions[0]["text"]))
     else:
         (old, new) = defaults["diff"]

@@ -70,10 +70,10 @@ def run(args: argparse.Namespace) -> int:
     result = client.post(path, body)
     if nodes := result.get("unconfirmed_nodes"):
         print(f"{args.verb}: not confirmed by {', '.join(nodes)}", file=sys.stderr)
-    if result.get("drained_groups"):
+    if result["drained_groups"]:
         _wait_until_drained(client, result)
     outcome = "accepted; follow it with: yrnode status --watch"
-    if obstacles := result.get("obstacles"):
+    if obstacles := result["obstacles"]:
         outcome = f"accepted, but {'; '.join(obstacles)}"
     print_result(args, result, [f"{args.verb} {args.target}: {outcome}"])
     return report_saved(args.verb, result) or (1 if obstacles else 0)
@@ -114,38 +114,38 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         effect = _EFFECTS[verb]
     elif impact["components"]:
         effect = f"{verb}s {format_components(impact)}"
-    elif impact.get("applies_without_components"):
-        effect = f"{verb}s ranks on other nodes" if impact.get("ranks") else "affects no component of this node"
+    elif impact["applies_without_components"]:
+        effect = f"{verb}s ranks on other nodes" if impact["ranks"] else "affects no component of this node"
     else:
         effect = "nothing to do"
     lines = [f"{verb} {impact['target']}: {effect}", *format_extent(impact)]
-    if verb in ("start", "restart") and impact["components"] and "typical_s" in impact:
+    if verb in ("start", "restart") and impact["components"]:
         lines.append(format_start_time(impact["typical_s"]))
     if verb == "resume":
-        notes.append(f"paused until now: {', '.join(impact.get('paused', ())) or 'nothing'}")
-    if unhealthy := impact.get("unhealthy_components"):
+        notes.append(f"paused until now: {', '.join(impact['paused']) or 'nothing'}")
+    if unhealthy := impact["unhealthy_components"]:
         notes.append(f"may restart at once: {', '.join(unhealthy)}")
-    if drained := impact.get("drained_groups"):
+    if drained := impact["drained_groups"]:
         limit = format_time_span(impact["drain_s"])
         notes.append(f"first waits up to {limit} for the unfinished requests of {', '.join(drained)}")
-    elif count := impact.get("unfinished_requests"):
+    elif count := impact["unfinished_requests"]:
         notes.append(f"may abort {describe_unfinished(count)}; --drain waits for them")
-    elif verb in ("stop", "restart") and impact.get("router_hands_over") and not impact["ranks"]:
+    elif verb in ("stop", "restart") and impact["router_hands_over"] and not impact["ranks"]:
         notes.append("the router first finishes its requests, and another one gets the new ones")
-    elif verb in ("stop", "restart") and (impact.get("ranks") or "router" in impact["components"]):
+    elif verb in ("stop", "restart") and (impact["ranks"] or "router" in impact["components"]):
         notes.append("does not wait for unfinished requests")
-    if impact.get("postponed"):
+    if impact["postponed"]:
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
-    notes += impact.get("cache_notes", ())
-    notes += impact.get("revision_notes", ())
-    notes += impact.get("obstacles", ())
+    notes += impact["cache_notes"]
+    notes += impact["revision_notes"]
+    notes += impact["obstacles"]
     return [*lines, *(f"  {note}" for note in notes)]
 
 
 def format_components(impact: dict[str, Any]) -> str:
     """List the affected components of this node, the groups that restart with them, and the unaffected components."""
-    coupled = impact.get("coupled_groups")
-    untouched = [name for name in impact["untouched"] if name not in impact.get("cache_users", ())]
+    coupled = impact["coupled_groups"]
+    untouched = [name for name in impact["untouched"] if name not in impact["cache_users"]]
     return (
         ", ".join(impact["components"])
         + (f"; also restarts {', '.join(coupled)}" if coupled else "")
@@ -155,12 +155,12 @@ def format_components(impact: dict[str, Any]) -> str:
 
 def format_extent(impact: dict[str, Any]) -> list[str]:
     """Return the line that shows how many ranks on which nodes the request affects."""
-    nodes = impact.get("nodes")
-    groups = impact.get("groups")
-    ranks = impact.get("ranks")
+    nodes = impact["nodes"]
+    groups = impact["groups"]
+    ranks = impact["ranks"]
     if not nodes or not groups:
         return []
-    if impact.get("request") == "fence":
+    if impact["request"] == "fence":
         # `ranks` also counts those on other nodes.
         return [f"  groups that wait for it: {', '.join(groups)}"]
     count = f"{ranks} {'rank' if ranks == 1 else 'ranks'} of " if ranks else ""
@@ -188,8 +188,8 @@ def confirm_request(
     print_progress(args, *format_impact(impact))
     # A node without ranks can be stopped, but has nothing to drain.
     is_own_drain = args.verb == "drain" and not args.target
-    applies_anyway = args.verb == "drill" or (not is_own_drain and impact.get("applies_without_components"))
-    if args.dry_run or not (impact["components"] or applies_anyway or impact.get("obstacles")):
+    applies_anyway = args.verb == "drill" or (not is_own_drain and impact["applies_without_components"])
+    if args.dry_run or not (impact["components"] or applies_anyway or impact["obstacles"]):
         print_json(args, impact)
         return False
     # --confirm-off of a fence is a confirmation already.

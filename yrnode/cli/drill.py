@@ -108,8 +108,8 @@ def format_drill_impact(impact: dict[str, Any]) -> list[str]:
     title = f"drill {drill} {impact['target']}: {DRILL_DESCRIPTIONS[drill]}"
     if drill == "daemon-kill":
         return [title, "  restarts no component; failures are not repaired until yrnode runs again", *extent]
-    start_time = control.format_start_time(impact.get("typical_s"))
-    notes = [f"  {note}" for note in impact.get("cache_notes", ())]
+    start_time = control.format_start_time(impact["typical_s"])
+    notes = [f"  {note}" for note in impact["cache_notes"]]
     return [title, f"  restarts {control.format_components(impact)}", *extent, start_time, *notes]
 
 

@@ -72,7 +72,7 @@ def _describe_outages(client: DaemonClient, since: float) -> list[str]:
     Planned outages are not incidents, and this node lacks the incidents of the time when it was off.
     """
     report = read_availability(client, since)
-    if report is None or report["percent"] in (None, 100):
+    if report["percent"] in (None, 100):
         return []
     planned_s = report["not_serving"]["planned_s"]
     total = format_seconds(report["not_serving"]["unplanned_s"] + planned_s)
@@ -123,10 +123,10 @@ def _format_list(incidents: Incidents) -> list[str]:
         length = format_incident_length(incident)
         rows.append((incident["name"], incident["state"], began, length, incident["cause"]))
         lines = describe_steps(incident)
-        if request := incident.get("deadly_request"):
+        if request := incident["deadly_request"]:
             lines.insert(0, f"caused by request {request}")
         # The newest incident of a series has its patterns.
-        if (repetition := incident.get("repetition")) and incident["name"] not in compared:
+        if (repetition := incident["repetition"]) and incident["name"] not in compared:
             compared.update(repetition["incidents"])
             lines += [format_line(line, now) for line in WRITER.list_patterns(repetition)]
             lines.append(repetition["advice"]["text"])

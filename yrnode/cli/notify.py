@@ -40,8 +40,7 @@ def _format_deliveries(answer: NotifyJson) -> list[str]:
     rows = []
     for name, receiver in answer["receivers"].items():
         at, message = receiver["accepted_at"], receiver["state"].replace("-", " ")
-        # A daemon before version 0.3.0 has no such key.
-        if (receiver.get("tested_at") or 0.0) > (at or 0.0):
+        if (receiver["tested_at"] or 0.0) > (at or 0.0):
             at, message = receiver["tested_at"], "a test"
         accepted = at and time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
         rows.append((name, receiver["kind"], message, accepted, receiver["error"]))

@@ -131,7 +131,7 @@ def _explain_connect_error(error: OSError, address: str) -> str:
     if isinstance(error, ssl.SSLError | ConnectionResetError):
         return f"no TLS with {address} ({_describe_error(error)}): another program may use api.peer_port"
     if isinstance(error, ConnectionRefusedError):
-        return f"{address} refuses the connection: its yrnode does not run, or is older than 0.2.0"
+        return f"{address} refuses the connection: its yrnode does not run"
     return f"no response from {address} ({_describe_error(error)}): it is down, or a firewall blocks the port"
 
 

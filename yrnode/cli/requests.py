@@ -65,8 +65,7 @@ def run(args: argparse.Namespace) -> int:
         print_result(args, asdict(summary), format_overview(summary, query.since))
         return 1 if summary.missing_nodes else 0
     if not summary.count:
-        causes = "it may still run, be too old, or have passed a relay that has not restarted since yrnode 0.5.0"
-        raise CommandFailed(f"request {query.id} is not in the access log; {causes}")
+        raise CommandFailed(f"request {query.id} is not in the access log; it may still run, or be too old")
     print_result(args, asdict(summary), format_matches(summary))
     return 0
 

@@ -69,7 +69,7 @@ def _describe_group(name: str, status: StatusJson) -> Details:
     local = status["groups"].get(name)
     facts: dict[str, object] = {"generation": group["generation"], "revision": group["revision"]}
     if local:
-        facts["weights"] = tables.format_weights(local.get("weights"))
+        facts["weights"] = tables.format_weights(local["weights"])
         facts["failure count"] = local["failures"]
         facts["progress"] = tables.format_progress(local["progress"])
         facts["waits for"] = ", ".join(local["waiting_for"])

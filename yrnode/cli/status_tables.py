@@ -53,16 +53,13 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     yield StatusTable(("model", "URL for clients"), [(m, shorten_names(urls)) for m, urls in by_models.items()])
     groups = traffic["groups"]
     rows = [(name, *_format_figures(figures)) for name, figures in groups.items()]
-    # Earlier daemons lack these two keys.
-    if clients := traffic.get("clients"):
+    if clients := traffic["clients"]:
         rows.append(("clients", *_format_figures(clients)))
-    elif (errors := traffic.get("error_responses_per_s")) is not None:
-        rows.append(("clients", *_format_figures({**traffic["total"], "errors_per_s": errors})))
     elif len(groups) > 1:
         rows.append(("all", *_format_figures(traffic["total"])))
     columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "TTFT", "TPOT", "KV cache"
     yield StatusTable(("last minute", *columns), rows)
-    yield build_relay_table(traffic.get("relays", {}))
+    yield build_relay_table(traffic["relays"])
     if busiest := traffic.get("busiest_client"):
         yield StatusTable(("busiest client", "open requests"), [(busiest["client"], busiest["requests"])])
     by_reason = group_pairs((reason, node) for node, reason in traffic["missing_nodes"].items())
@@ -98,20 +95,15 @@ def build_group_table(status: StatusJson) -> StatusTable:
 
 
 def build_router_table(status: StatusJson) -> StatusTable:
-    """Build the table of routers. It is empty for a single one without a virtual IP, which the headline covers.
-
-    A daemon of version 0.1.0 has no such keys.
-    """
-    routers = status.get("routers", {})
-    address = status.get("router_address")
+    """Build the table of routers. It is empty for a single one without a virtual IP, which the headline covers."""
+    routers = status["routers"]
+    address = status["router_address"]
     rows = [(node, r["state"], address if r["holds_address"] else "", r["detail"]) for node, r in routers.items()]
     return StatusTable(("router on", "state", "address", "detail"), rows if address or len(rows) > 1 else ())
 
 
 def build_weight_table(status: StatusJson) -> StatusTable:
-    rows = [
-        (name, text) for name, group in status["groups"].items() if (text := format_weights(group.get("weights")))
-    ]
+    rows = [(name, text) for name, group in status["groups"].items() if (text := format_weights(group["weights"]))]
     return StatusTable(("group", f"weights on {status['node']}"), rows)
 
 
@@ -152,8 +144,7 @@ def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
 
 
 def describe_node_state(name: str, status: StatusJson) -> str:
-    # A daemon of version 0.1.0 has no spares.
-    is_spare = "spares" in status["config"] and name in status["config"]["spares"]["nodes"]
+    is_spare = name in status["config"]["spares"]["nodes"]
     state = "unreachable" if _is_lost(name, status) else status["nodes"][name]["state"]
     return state + (" (spare)" if is_spare else "")
 
@@ -197,8 +188,7 @@ def describe_component(name: str, status: StatusJson) -> list[str]:
         parts.append(router["error"] or f"{count} of {len(router['backends'])} ranks registered")
     if standby := component["standby"]:
         parts.append(f"standby {standby['state']} ({format_bytes(standby['memory_bytes'] or 0)})")
-    # A daemon before version 0.3.0 has no such key.
-    return list(filter(None, (*parts, component.get("not_tested"))))
+    return list(filter(None, (*parts, component["not_tested"])))
 
 
 def format_progress(progress: ProgressJson | None) -> str:

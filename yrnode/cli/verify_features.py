@@ -61,10 +61,10 @@ def _read_errors(nodes: Sequence[ReadStatus], began_at: float) -> dict[str, dict
 def _read_unproven(nodes: Sequence[ReadStatus]) -> dict[str, list[UnprovenJson]]:
     """Read from the daemons, by rank, the features that have not yet been seen to work.
 
-    Ranks also run without a daemon, and one before 0.4.0 reports no features.
+    Ranks also run without a daemon.
     """
     found: dict[str, list[UnprovenJson]] = {}
     for read_status in nodes:
         with contextlib.suppress(CommandFailed, UsageError):
-            found |= {name: each.get("unproven", []) for name, each in read_status()["components"].items()}
+            found |= {name: each["unproven"] for name, each in read_status()["components"].items()}
     return found

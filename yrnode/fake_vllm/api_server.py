@@ -12,7 +12,6 @@ import socket
 import ssl
 import uuid
 from collections.abc import Callable
-from importlib.util import find_spec
 
 from aiohttp import web
 from prometheus_client import Counter
@@ -62,8 +61,7 @@ class VllmApiServer:
             routes["/v1/messages/count_tokens"] = completions.count_tokens
             routes["/v1/responses"] = completions.create_response
         routes = {path: self._count_requests(handler) for path, handler in routes.items()}
-        # The package of an earlier yrnode has no exchanges.
-        if self._options.middleware.startswith(RESUMPTION) and find_spec(f"{RESUMPTION}.exchange"):
+        if self._options.middleware.startswith(RESUMPTION):
             FakeExchanges(self._options, self._frontend, self._transfers).attach(self._app, routes)
         for prefix in {"", self._options.root_path}:
             add_get(f"{prefix}/health", self._get_health)

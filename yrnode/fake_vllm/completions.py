@@ -97,14 +97,6 @@ class Completions:
             max_tokens = max(1, self._options.max_model_len - len(tokens))
         return await self._respond(request, body, tokens, max_tokens, form)
 
-    def _take_ticket(self, body: dict[str, Any], api: str) -> Any:
-        if self._journal is None:
-            return None
-        if api == TextReply.api:
-            return self._journal.take_ticket(body)
-        # The journal of yrnode 0.3.0 has no other API.
-        return self._journal.take_ticket(body, api) if hasattr(self._journal.marks, "APIS") else None
-
     async def _respond(
         self, request: web.Request, body: dict[str, Any], tokens: list[int], max_tokens: Any, form: type[ReplyFormat]
     ) -> web.StreamResponse:
@@ -118,7 +110,7 @@ class Completions:
             )
         if HAS_SCALE_DOWN and self._frontend.has_faulted:
             raise BadRequest(FAULTED, "Service Unavailable", 503)
-        journal = self._take_ticket(body, form.api)
+        journal = self._journal.take_ticket(body, form.api) if self._journal else None
         if any(isinstance(value, dict) for value in (body.get("vllm_xargs") or {}).values()):
             raise BadRequest("vllm_xargs: Input should be a valid string")
         earlier = []

@@ -7,9 +7,7 @@ own classes.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any
 
 from aiohttp import web
@@ -31,13 +29,11 @@ class FakeExchanges:
         self._options = options
         self._frontend = frontend
         self._transfers = transfers
-        for name in ("connectors", "prefill", "decode", "stall_watch"):
+        for name in ("connectors", "prefill", "decode", "stall_watch", "sent_streams"):
             import_module(f"{RESUMPTION}.{name}")
         self._package = import_module(RESUMPTION)
         self._stalls = self._package.stall_watch.StallWatch(self)
-        # The package of yrnode 0.5.0 does not have this module.
-        streams = f"{RESUMPTION}.sent_streams"
-        self._streams: Any = import_module(streams).SentStreams() if find_spec(streams) else None
+        self._streams = self._package.sent_streams.SentStreams()
 
     def attach(self, app: web.Application, handlers: Mapping[str, Handler]) -> None:
         self._frontend.on_output = self._record_output
@@ -46,8 +42,7 @@ class FakeExchanges:
             app.router.add_get(f"{prefix}{self._package.claims.PATH}{{id}}", self._get_claim)
             app.router.add_get(f"{prefix}{self._package.claims.AWAITED_PATH}", self._get_awaited)
             app.router.add_get(f"{prefix}{self._package.handoffs.SCHEDULER_PATH}", self._get_scheduler)
-            if self._streams:
-                app.router.add_get(f"{prefix}{self._package.sent_streams.PATH}{{id}}", self._get_stream)
+            app.router.add_get(f"{prefix}{self._package.sent_streams.PATH}{{id}}", self._get_stream)
             for path, handler in handlers.items():
                 app.router.add_route(self._package.handoffs.METHOD, f"{prefix}{path}", handler)
 
@@ -65,8 +60,6 @@ class FakeExchanges:
         return web.Response(body=progress, content_type=self._package.sent_streams.CONTENT_TYPE)
 
     def _include_stream(self, exchange: Any, request: web.Request) -> Any:
-        if self._streams is None:
-            return nullcontext()
         stream_id = request.headers.get(self._package.sent_streams.ID_HEADER, "")
         return self._streams.include(exchange, stream_id)
 

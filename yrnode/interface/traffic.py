@@ -62,8 +62,8 @@ class TrafficJson(TypedDict):
         TrafficFiguresJson | None,
         Doc(
             "`total` with the requests, errors, TTFT and TPOT that the relays have recorded. Errors are error "
-            "responses to clients, and `waiting` includes the relays' `queued`. Null unless every active relay runs "
-            "0.6.0 or later"
+            "responses to clients, and `waiting` includes the relays' `queued`. Null unless every active relay has "
+            "reported"
         ),
     ]
     error_responses_per_s: ErrorResponses

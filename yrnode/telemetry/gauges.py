@@ -235,7 +235,7 @@ class Gauges:
         for labels, count in snapshot.notify.attempts.items():
             self.set("notifications", count, *labels)
         for name, history in snapshot.node_checks.items():
-            # The alert YrnodeDiskTrouble of earlier releases takes any other name for that of a directory.
+            # The alert YrnodeDiskTrouble takes any other name for that of a directory.
             if name != HOST_CHECK:
                 self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
         for view in snapshot.components.values():

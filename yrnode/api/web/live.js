@@ -145,8 +145,6 @@ function connect() {
   };
   source.onopen = () => { replaceEvents = isHistoryOutdated = true; };
   source.addEventListener("status", receive((next) => {
-    // The node has returned to a version before 0.3.0, which has its own page.
-    if (!next.cards) return location.reload();
     clockOffsetMs = Date.now() - new Date(next.at).getTime();
     announceChanges(status, next);
     status = next;

@@ -40,11 +40,10 @@ function drawTrafficPlot(key, [name, format], history, incidents, now) {
     h("div", {class: "facts ends"}, h("span", {}, "−60 " + t("minutes")), h("span", {}, t("now"))));
 }
 
-function drawTrafficTable({groups, total, clients, error_responses_per_s: errors = null}) {
+function drawTrafficTable({groups, total, clients}) {
   const columns = Object.entries(TRAFFIC_COLUMNS);
   const rows = Object.entries(groups);
   if (clients) rows.push([t("clients"), clients]);
-  else if (errors !== null) rows.push([t("clients"), {...total, errors_per_s: errors}]);
   else if (rows.length > 1) rows.push([t("total"), total]);
   return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
     h("tr", {}, ["in the last minute", ...columns.map(([, [title]]) => title)].map((title) => h("th", {scope: "col"}, t(title)))),

@@ -33,7 +33,7 @@ const ZH = {
   // NPUs and logs
   "NPUs": "NPU 健康状态与显存", "OK": "正常", "Warning": "一般告警", "Alarm": "重要告警", "Critical": "紧急告警", "UNKNOWN": "未知",
   "read {0} ago": "{0}前读取", "npu-smi lists no NPUs": "npu-smi 未列出任何 NPU", "log": "日志",
-  "{0} nodes with healthy NPUs": "{0} 个节点的 NPU 均正常", "yrnode is older than 0.6.0 there": "该节点的 yrnode 低于 0.6.0",
+  "{0} nodes with healthy NPUs": "{0} 个节点的 NPU 均正常",
   // availability
   "Availability": "可用性", "{0} % available": "可用率 {0} %", "planned": "计划内", "unplanned": "计划外",
   "requests in flight on failed components": "故障发生时受影响的在途请求", "at least {0}": "至少 {0}", "machine-present": "机器已就位",

@@ -24,7 +24,7 @@ from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.components.routers import find_node_stop
 
 WITNESS_TIMEOUT_S = 8.0
-"""Then every node opens the incident by itself: the witness may be an earlier version, or may have just started."""
+"""Then every node opens the incident by itself: the witness may have just started."""
 LATE_S = 120.0
 _SETTLED = (Condition.READY, Condition.STOPPED, Condition.DRAINING)
 

@@ -243,7 +243,7 @@ def _find_routing_problem(
     if not reachable and any(problem.cause.reason is Reason.RANK_UNREACHABLE for problem in own):
         return None
     if unrouted and not reachable:
-        # A daemon before 0.5.0 publishes only the names.
+        # A node publishes a limited number of problems, but always the names of these groups.
         return Problem(explain_unreachable_groups(list(unrouted), node=node), since)
     target = ", ".join(reachable) or "the ready ranks"
     error = snapshot.router.error if snapshot.router and node == snapshot.node_name else ""

@@ -17,7 +17,7 @@ from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, RequestRe
 
 @dataclass
 class ClientHistory:
-    """Turns the totals of the relay's processes into rates. A relay of 0.5.0 reports only its errors."""
+    """Turns the totals of the relay's processes into rates."""
 
     _history: TrafficHistory = field(default_factory=partial(TrafficHistory, keeps_first_tokens=True))
     _total: Flow = field(default_factory=Flow)
