@@ -37,7 +37,6 @@ LEVELS = (
     {"injected"},
 )
 FAKE_VLLM = "fake_vllm"
-DEPRECATED = "compat.deprecated"
 POLICY_FOLDERS = ("operator", "spares", "group", "revisions", "routing", "components", "ranks", "cluster")
 """From top to bottom, below the files of policy/ itself."""
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
@@ -52,7 +51,7 @@ FILES = sorted(ROOT.rglob("*.py"))
 
 def package_of(module: str) -> str:
     """The package of a module such as yrnode.policy.plan. The top level itself has only the version."""
-    packages = (name for name in (*LEVEL, FAKE_VLLM, DEPRECATED) if f"{module}.".startswith(f"yrnode.{name}."))
+    packages = (name for name in (*LEVEL, FAKE_VLLM) if f"{module}.".startswith(f"yrnode.{name}."))
     return max(packages, key=len, default="")
 
 
@@ -111,9 +110,6 @@ def does_io(module: str, name: str) -> bool:
 def allowed(package: str, other: str) -> bool:
     if package == other:
         return True
-    if DEPRECATED in (package, other):
-        # It adapts the edges of all layers, but decisions and the fake vLLM know no old names.
-        return package not in (*PURE, FAKE_VLLM)
     if FAKE_VLLM in (package, other):
         return package == "demo"
     return LEVEL[other] > LEVEL[package]
@@ -138,7 +134,7 @@ def test_imports_point_down() -> None:
     [
         ("yrnode.policy.plan", "from yrnode.node.state import NodeState as World"),
         ("yrnode.policy.plan", "import time"),
-        ("yrnode.policy.plan", "from yrnode.compat.deprecated import names"),
+        ("yrnode.policy.plan", "from yrnode.compat.migration import records"),
         ("yrnode.policy.plan", "def f():\n    from os import path"),
         ("yrnode.policy.plan", "from pathlib import Path"),
         ("yrnode.policy.plan", "from urllib.request import urlopen"),
@@ -197,10 +193,7 @@ def read_sources(*folders: Path) -> dict[str, str]:
 
 
 def test_no_files_or_folders_form_a_cycle() -> None:
-    sources = read_sources(ROOT, ROOT.parent / "bench")
-    # deprecated/ adapts the edges of all layers, so only its own files are compared with each other.
-    assert find_cycles({name: text for name, text in sources.items() if package_of(name) != DEPRECATED}) == []
-    assert find_cycles(read_sources(ROOT / "compat/deprecated")) == []
+    assert find_cycles(read_sources(ROOT, ROOT.parent / "bench")) == []
 
 
 @pytest.mark.parametrize(

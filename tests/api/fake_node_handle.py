@@ -32,6 +32,8 @@ PROVEN = Cause(Reason.READY, "passed health")
 OK = CheckHistory(replace(ok("200"), duration_s=0.25), last_run_at=990.0, consecutive_successes=3, passed=True)
 BAD = CheckHistory(fail("HTTP 503"), last_run_at=999.0, consecutive_failures=3, failing=True, passed=True)
 R0 = "rank/serve/0"
+NOT_DRAINED = {"drained_groups": [], "drain_s": 0.0, "unfinished_requests": None}
+"""The keys that the answer to a verb adds to its impact."""
 TEXT = b"{cluster: lab, nodes: {n0: {address: 127.0.0.1}}, groups: {serve: {ranks: {n0: 1}, model: demo}}}"
 CLUSTER = parse_cluster_file(TEXT, "c.yaml", Path("/")).cluster
 BEGAN = int(100 * (1000 - 2 * COLD_S))
@@ -151,7 +153,8 @@ class FakeNodeHandle:
             raise UsageError(f'there is no component or group "{target}"')
         if not dry_run:
             self.asked.append((request, target, requester.identity, reason))
-        return self._describe_impact(request, target, ["worker", R0] if target == "worker" else [], dry_run)
+        impact = self._describe_impact(request, target, ["worker", R0] if target == "worker" else [], dry_run)
+        return impact | NOT_DRAINED
 
     async def request_drill(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
@@ -168,8 +171,18 @@ class FakeNodeHandle:
 
     def _describe_impact(self, request: str, target: str, names: list[str], dry_run: bool) -> dict[str, Any]:
         untouched = [name for name in self.state.components if name not in names]
-        impact = {"request": request, "target": target, "components": names, "untouched": untouched}
-        return {**impact, "accepted": not dry_run}
+        return create_impact(request, target, components=names, untouched=untouched, accepted=not dry_run)
+
+
+def create_impact(request: str, target: str, **keys: Any) -> dict[str, Any]:
+    """Return the answer to a request that affects only what `keys` name."""
+    lists = (
+        *("components", "untouched", "cache_users", "cache_notes", "coupled_groups", "groups", "nodes"),
+        *("unhealthy_components", "paused", "revision_notes", "obstacles"),
+    )
+    flags = ("applies_without_components", "router_hands_over", "postponed", "accepted")
+    impact = {"request": request, "target": target, "ranks": 0, "typical_s": None}
+    return {**impact, **{key: [] for key in lists}, **dict.fromkeys(flags, False), **keys}
 
 
 @asynccontextmanager

@@ -261,6 +261,8 @@ async def test_a_drain_has_a_timeout_of_its_own(node, unix):
         ("stop", b"", 400, "not JSON"),
         ("stop", b"[" * 60000, 400, "not JSON"),
         ("stop", b"[]", 400, "JSON object"),
+        ("stop", b'{"target": "worker", "why": "repair"}', 400, "unknown field 'why'"),
+        ("reload", b"{}", 404, 'there is no request "reload"'),
         ("stop", b"{}", 400, "target is missing"),
         ("stop", b'{"target": 1}', 400, "target"),
         ("restart", b'{"target": "worker", "reason": "\\udcc9\\udcfd"}', 400, "reason is not UTF-8"),

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.fake_node_handle import START, FakeNodeHandle
+from tests.api.fake_node_handle import NOT_DRAINED, START, FakeNodeHandle, create_impact
 from tests.cli.command_line import run_command
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import COMMANDS, create_parser
@@ -35,17 +35,8 @@ class FakeClient:
 
     def post(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         dry_run = body.get("dry_run", False)
-        impact = {
-            "request": path.rpartition("/")[2],
-            "target": body["target"],
-            "components": ["worker"],
-            "untouched": [],
-            "applies_without_components": True,
-            "router": [],
-            "ranks": 0,
-            "others": [],
-            "accepted": not dry_run,
-        }
+        impact = create_impact(path.rpartition("/")[2], body["target"], components=["worker"], accepted=not dry_run)
+        impact |= {"applies_without_components": True, "router": [], "others": [], "risks": [], **NOT_DRAINED}
         return impact if dry_run else {**impact, **self.result}
 
     def get_json(self, path: str) -> Any:

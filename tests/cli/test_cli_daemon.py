@@ -238,7 +238,7 @@ async def test_a_request_shows_its_impact_and_needs_a_confirmation(
     assert code == 2
     affected, _, untouched = out.partition("; does not affect ")
     assert affected.endswith("restarts worker, rank/serve/0")
-    assert untouched == "etcd, router\n"
+    assert untouched == "etcd, router\n  time until ready: not known, no start has been measured\n"
     assert "--yes" in err
     assert node.asked == []
     code, out, _ = await run_command("restart", "worker", "--yes", "--reason", "new disk", "--config", file)

@@ -33,6 +33,8 @@ IMPACT: dict[str, Any] = {
     "untouched": ["etcd", "worker"],
     "groups": ["serve", "decode"],
     "nodes": ["n0", "n1", "n2"],
+    "cache_users": [],
+    "cache_notes": [],
     "ranks": 8,
     "typical_s": 130.0,
 }

@@ -68,13 +68,13 @@ def test_json_output(run_main, tmp_path: Path) -> None:
     found = json.loads(out)
     assert (code, found.keys()) == (
         1,
-        {"file", "not_read", "dropped", "unresolved", "open", "read", "warnings", "next", "compared", "intended"},
+        {"file", "not_read", "dropped", "unresolved", "read", "warnings", "next", "compared", "intended"},
     )
     assert (found["compared"], found["read"]) == (1, [])
     assert "vLLM: --shutdown-timeout" in [difference["text"] for difference in found["intended"]]
     assert found["file"].startswith("cluster: vllm\n")
     (note,) = found["not_read"]
-    assert note.pop("reason") == note.pop("why") != ""
+    assert note.pop("reason")
     assert note == {"file": str(script), "line": 2, "text": "source ./more.sh"}
     assert [note["text"] for note in found["dropped"]] == ["sleep 1"]
     assert {note["line"] for note in found["unresolved"]} == {3}

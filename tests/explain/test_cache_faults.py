@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from tests.api.fake_node_handle import NOT_DRAINED
 from tests.policy.incident_snapshots import NO_ETCD, change_cluster, get_status
 from tests.policy.snapshots import FAILING, ME, RANKS, snapshot, spec, view
 from tests.policy.test_policy_delivery import client_errors
@@ -127,7 +128,9 @@ def test_the_impact_of_a_worker_names_the_groups_of_all_nodes(verb, breaker, rep
     s = build_snapshot(view(RANK, breaker=breaker), worker, group_layouts=layouts)
     other = NodeRegistration("i", health=NodeHealth(groups_without_breaker=reported))
     request = resolve_request(verb, "worker", change_cluster(s, nodes={"n1": other}))
-    title, *_, own, far = format_impact(describe_impact(request, compute_impact(request), accepted=False))
+    title, *_, own, far = format_impact(
+        describe_impact(request, compute_impact(request), accepted=False) | NOT_DRAINED
+    )
     assert title.endswith("does not affect etcd, router")
     for name, line in (("serve", own), ("far", far)):
         assert line.startswith(f"  {name}: ")

@@ -56,7 +56,7 @@ def test_each_tier_starts_when_the_one_below_is_ready(node: RunningNode) -> None
 def test_probes_metrics_status_and_logs(node: RunningNode) -> None:
     assert node.get("/livez")[0] == node.get("/readyz")[0] == 200
     metrics = node.get("/metrics")[1]
-    assert 'yrnode_component_ready{component="rank/serve/1",node="n0",plane="engine",tier="engine"} 1.0' in metrics
+    assert 'yrnode_component_ready{component="rank/serve/1",node="n0",tier="engine"} 1.0' in metrics
     status = json.loads(node.cli("status", "-o", "json").stdout)
     assert status["ready"]
     assert set(status["components"]) == {"etcd", "worker", "rank/serve/0", "rank/serve/1"}

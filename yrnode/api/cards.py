@@ -46,8 +46,7 @@ MAX_OF_ONE_KIND = 3
 """If more incidents, problems or notices are of one kind, a text shows only the first one in full."""
 _SPARE_NOTICES = ("not-replaced", "replacement-due", "spare-unavailable", "replaced")
 _FAILURE_NOTICES = (
-    *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "router-breaker"),
-    *("bare-proxy", "unprotected-decode"),
+    *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "bare-proxy"),
     *("lossy-etcd", "open-etcd", "open-external-etcd", "open-entry"),
 )
 

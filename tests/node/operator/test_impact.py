@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.api.fake_node_handle import NOT_DRAINED
 from tests.policy.snapshots import ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
 from yrnode.cli.control import format_impact
@@ -50,7 +51,7 @@ def describe(node_state: NodeState, verb: str, target: str) -> dict[str, Any]:
 
 def format_text(node_state: NodeState, verb: str, target: str) -> str:
     """The impact as the command shows it."""
-    return "\n".join(format_impact(describe(node_state, verb, target)))
+    return "\n".join(format_impact(describe(node_state, verb, target) | NOT_DRAINED))
 
 
 def test_a_group_restarts_on_all_its_nodes_with_its_coupled_groups(node_state: NodeState) -> None:

@@ -68,7 +68,7 @@ def _warn_of_stale_mounts(runtime: str, container: str, python: str) -> str:
 
 
 def _delivers_changes(argv: Sequence[str]) -> bool:
-    return bool(argv) and argv[0] in ("apply", "rollout", "reload") and {"-h", "--help"}.isdisjoint(argv)
+    return bool(argv) and argv[0] in ("apply", "rollout") and {"-h", "--help"}.isdisjoint(argv)
 
 
 def _open_standard_files() -> None:
