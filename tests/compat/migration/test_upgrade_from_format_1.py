@@ -50,6 +50,8 @@ def ending_processes(*nodes):
 
 
 def upgrade(node):
+    text = node.config.read_text()
+    node.config.write_text(text.replace(build_fake_command(FORMAT_1)[-1], "yrnode.fake_vllm"))
     node.program = RunningNode.program
     node.output.unlink()
     node.start()
