@@ -1,4 +1,4 @@
-"""A rolling upgrade from 0.5.0, whose ranks use the keys of vllm-ascend, while both kinds of rank share the cache."""
+"""Ranks of 0.5.0, which use the keys of vllm-ascend, outlive two upgrades and share the cache with new ranks."""
 
 from functools import partial
 
@@ -10,9 +10,9 @@ from tests.support.ascend_cluster import READY_S, LabNode, build_group
 from tests.support.ascend_releases import WITH_STORE
 from tests.support.block_cluster import RIGHT, WRONG, A, B, block_cluster, count_results
 from tests.support.cluster_file import STORE
-from tests.support.releases import VERSION_0_5_0
+from tests.support.releases import LAST_RELEASE
 from tests.support.revisions import run_command
-from tests.upgrade.upgraded_node import UpgradedNode
+from tests.upgrade.upgraded_node import RELEASE_BEFORE_LAST, UpgradedNode
 
 pytestmark = [
     pytest.mark.ascend,
@@ -47,15 +47,16 @@ def test_an_upgrade_restarts_no_rank_and_names_those_that_may_collide(lab, tmp_p
     write_weights(lab, dpo, 2)
     other = build_group(lab, {"n0": 1}, kv_connector=STORE, devices={"n0": [4]}) | {"model": str(dpo), "port": 6700}
     changes = {"groups.a.model": str(sft), "groups.b.model": str(sft), "groups.other": other}
-    with block_cluster(lab, changes, kind=partial(UpgradedLabNode, VERSION_0_5_0)) as cluster:
+    with block_cluster(lab, changes, kind=partial(UpgradedLabNode, RELEASE_BEFORE_LAST)) as cluster:
         nodes = cluster.nodes
         cluster.wait_until_shared()
         documents = [cluster.store(base, blocks=4) for base in (A, B, A, B)]
         assert cluster.complete(OTHER, documents[0] + "y").result == WRONG, "0.5.0 has the fault"
         ranks = nodes.pids("rank")
         with cluster.under_load(documents, clients=2) as responses:
-            for node in nodes.nodes.values():
-                node.upgrade()
+            for release in (LAST_RELEASE, ""):
+                for node in nodes.nodes.values():
+                    node.upgrade(to=release)
             nodes.wait(
                 "the problems", lambda: list_collisions(nodes["n0"]) == ["rank/a/0", "rank/b/0", "rank/other/0"]
             )

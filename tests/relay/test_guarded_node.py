@@ -9,7 +9,6 @@ import pytest
 from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
 from tests.support.node import open_url
-from tests.support.releases import VERSION_0_3_0
 from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import PROXY, PYTHON, running, split, two_replicas
 from tests.support.steady_client import SteadyClient
@@ -90,12 +89,15 @@ def list_warning_commands(node):
 
 @pytest.mark.slow
 def test_the_entry_of_an_upgraded_cluster_stays_open_until_the_file_closes_it(tmp_path):
-    file = two_replicas(relay=True).changed(write_key(tmp_path, "first-key"))
-    with start_old_cluster(file, release=VERSION_0_3_0) as nodes:
+    file = two_replicas(relay=False).changed(write_key(tmp_path, "first-key"))
+    with start_old_cluster(file) as nodes:
         node = nodes["n0"]
+        # The last release leaves the entry open when a router gets its first relay.
+        apply_changes(node, {"router.relay": True}, "--rollout", "--traffic-timeout=1s")
         node.upgrade()
         url = node.router
-        apply_changes(node, {"router.relay": {"max_wait": "5m"}}, "--rollout")
+        assert "no change" in run_command(node, "apply", "--rollout")
+        assert "router.guard" in apply_changes(node, {"router.relay": {"max_wait": "5m"}}, "--rollout", code=2)
         wait_until_serving(node)
         assert post(url, *COMPLETION) == 200
         assert list_warning_commands(node) == ["status", "check"]

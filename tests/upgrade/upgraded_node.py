@@ -16,6 +16,8 @@ from tests.support.node import BIN
 from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.waiting import scale
 
+RELEASE_BEFORE_LAST = "75924cd1"
+"""0.5.0. Its relays and ranks may still run under the daemons of the last release."""
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
 DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
 
@@ -25,11 +27,12 @@ class UpgradedNode(routed_node.Node):
         super().__init__(*arguments)
         self.program = build_release(release) / "yrnode"
 
-    def upgrade(self, ending=signal.SIGUSR1):
+    def upgrade(self, ending=signal.SIGUSR1, *, to=""):
+        """`to`: the commit of a release, in place of this checkout."""
         pids = self.pids()
         self.process.send_signal(ending)
         self.process.wait(scale(60))
-        self.program = BIN / "yrnode"
+        self.program = (build_release(to) if to else BIN) / "yrnode"
         self.start()
         self.wait_for_etcd()
         assert self.pids() == pids

@@ -1,1 +1,1 @@
-"""What earlier releases have left."""
+"""Migrations of the data that earlier releases have stored."""
