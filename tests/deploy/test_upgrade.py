@@ -82,10 +82,14 @@ def test_three_containers_are_upgraded_under_traffic_while_a_rank_is_killed(site
 
 
 def interrupt_upgrade(site, count):
-    """Return the hosts, of which only the first one is upgraded. Each has a replica, and there is no router."""
+    """Return the hosts, of which only the first one is upgraded.
+
+    The stored revision has a key that this version accepts only there, so the file is edited for the upgrade.
+    """
     hosts = [site.add_host() for _ in range(count)]
-    site.write_file({"router": REMOVED})
+    site.write_file({"router": {"kind": "relay", "node": "npu1", "group": "on-npu1"}})
     deploy_previous_release(site, WITH_ETCD)
+    site.change({"router.group": REMOVED, "router.groups": ["on-npu1"]})
     site.deploy(WITH_ETCD, kill_at="npu1: upgraded")
     assert list_versions(hosts) == [__version__] + [PREVIOUS_RELEASE] * (count - 1)
     return hosts
@@ -98,7 +102,7 @@ def test_an_edited_file_with_a_new_host_repairs_an_interrupted_upgrade(site):
     second.run("kill", "-KILL", str(second.pids()["rank/on-npu2/0"]))
     wait_until(lambda: not second.fetch_status()["ready"])
     site.change({"groups.on-npu2.model": "/models/moved"})
-    refused = site.operate("apply", "--yes", "--node=npu1", code=2)
+    refused = site.operate("apply", "--yes", "--node=npu1", code=1)
     assert PREVIOUS_RELEASE in refused.stderr
 
     third = site.add_host()
@@ -112,7 +116,6 @@ def test_an_edited_file_with_a_new_host_repairs_an_interrupted_upgrade(site):
 def test_an_interrupted_upgrade_ends_without_an_unreachable_host(site):
     *others, last = interrupt_upgrade(site, 3)
     before = [host.pids() for host in others]
-    site.change({"nodes.npu1.ssh": "npu1"})
     site.power_off("npu3", orderly=False)
     wait_until(lambda: others[0].fetch_status()["nodes"]["npu3"]["state"] == "absent", 60)
     assert "run: yrnode fence npu3 --confirm-off" in site.deploy(WITH_ETCD, code=1)

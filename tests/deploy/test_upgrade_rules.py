@@ -71,6 +71,12 @@ def test_a_present_node_that_is_not_deployed(version, edits, problem):
         assert build_plan(site, is_unattended=True).members == ["a", "b"]
 
 
+def test_a_node_that_an_earlier_revision_has_removed_does_not_hold_up_the_file():
+    site = observe_site(EDIT)
+    site.status["versions"]["nodes"] = {OLD: ["removed"], NEW: ["a", "b", "c"]}
+    assert build_plan(site, is_unattended=True).replaced == 1
+
+
 def create_node(name, version, faults="", new_faults=""):
     """Each letter of `faults` is a component that is not ready. `new_faults` appear with the upgrade."""
     machine = Mock()

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from yrnode import __version__
 from yrnode.config.layout import list_node_groups
 from yrnode.deploy import lease
 from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
@@ -170,12 +171,15 @@ def upgrade_nodes(run: DeployRun) -> None:
 
 
 def _apply_on_node(hosts: ConnectedHosts, node: DeployedNode, plan: Plan) -> None:
+    deployed = {each.name for each in hosts.nodes}
+
+    def is_upgraded(status: StatusJson) -> bool:
+        by_version = status["versions"]["nodes"]
+        return all(deployed.isdisjoint(names) for version, names in by_version.items() if version != __version__)
+
     # The last upgraded node may not have published its version yet.
-    status = node.wait_for_status(
-        lambda status: len(status["versions"]["nodes"]) <= 1,
-        HEALTH_TIMEOUT_S,
-        lambda: "the nodes still run different versions, so the file was not applied; see yrnode status",
-    )
+    problem = "the nodes still run different versions, so the file was not applied; see yrnode status"
+    status = node.wait_for_status(is_upgraded, HEALTH_TIMEOUT_S, lambda: problem)
     if status["config"]["revision"] != plan.replaced:
         raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
     file = node.machine.put(hosts.file.path.name, hosts.file.text.encode())

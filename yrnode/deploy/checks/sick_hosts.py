@@ -76,7 +76,7 @@ def _inspect_unchanged(node: DeployedNode) -> Inspection | None:
     try:
         return node.inspect_unchanged()
     except ProgramFailed:
-        # The running revision may be one that this version no longer accepts as a file.
+        # The running revision may fail on this host, and then excuses no blocker.
         return None
 
 

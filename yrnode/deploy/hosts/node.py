@@ -208,7 +208,7 @@ class DeployedNode:
         if revision is None or not differ_beyond_deploy(revision, request.text):
             return []
         try:
-            found = successor.call(inspect_node, replace(request, text=revision.text)).findings
+            found = successor.call(inspect_node, replace(request, text=revision.text, is_stored=True)).findings
             known = {finding.message for finding in self.inspection.findings}
             problems = [f.message for f in found if f.severity is Severity.BLOCKER and f.message not in known]
         except ProgramFailed as e:
@@ -222,7 +222,7 @@ class DeployedNode:
         if (revision := self.inspection.revision) is None:
             return None
         request = InspectionRequest(revision.text, self.name, {}, {}, bool(self.machine.container), is_quick=True)
-        return self.machine.call(inspect_node, request)
+        return self.machine.call(inspect_node, replace(request, is_stored=True))
 
     def read_version(self) -> str:
         """Return the yrnode version of the daemon, or else of the installed command. It is empty if there is none."""

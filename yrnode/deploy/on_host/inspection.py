@@ -62,6 +62,8 @@ class InspectionRequest:
     is_beside_daemon: bool = False
     """Whether the checks run in a temporary container, while the daemon may run in another one."""
     driver: DriverReadings | None = None
+    is_stored: bool = False
+    """Whether `text` is that of a revision, which may have keys that a new file must not have."""
 
 
 @dataclass(frozen=True)
@@ -138,7 +140,10 @@ def reject_other_host(cluster: Cluster, node: str) -> None:
 
 
 def inspect_node(request: InspectionRequest) -> Inspection:
-    file = parse_cluster_file(request.text.encode(), DEFAULT_FILE, _BASE)
+    if request.is_stored:
+        file = parse_former_text(request.text, DEFAULT_FILE, _BASE)
+    else:
+        file = parse_cluster_file(request.text.encode(), DEFAULT_FILE, _BASE)
     node = request.node
     reject_other_host(file.cluster, node)
     state_dir = get_node_directories(file.cluster, node).state_dir

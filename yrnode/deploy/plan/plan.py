@@ -155,13 +155,15 @@ def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
 def _check_other_nodes(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
     """Check the versions of the present nodes that are skipped or not in the file, and so are not upgraded."""
     deployed = {node.name for node in hosts.nodes}
+    replaced = _find_replaced_revision(hosts)
     by_version = hosts.status["versions"]["nodes"] if hosts.status else {}
-    for version, names in by_version.items():
-        problem = describe_unsupported(version)
-        if not problem and version != __version__ and _find_replaced_revision(hosts):
+    others = ((name, version) for version, names in by_version.items() for name in names if name not in deployed)
+    for name, version in others:
+        if problem := describe_unsupported(version):
+            yield name, problem
+        elif version != __version__ and replaced and name in {*replaced.parse().nodes, *hosts.cluster.nodes}:
             cause = f"it would keep yrnode {version}, and a changed file is not applied while versions differ"
-            problem = f"{cause}; upgrade it too, stop yrnode there, or power it off"
-        yield from ((name, problem) for name in names if problem and name not in deployed)
+            yield name, f"{cause}; upgrade it too, stop yrnode there, or power it off"
 
 
 def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
