@@ -27,7 +27,7 @@ from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
-from yrnode.config.paths import CONTROL_SOCKET
+from yrnode.config.paths import CONTROL_SOCKET, INSTALL_DIR
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import name_revision
@@ -37,6 +37,7 @@ from yrnode.node.container.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblo
 from yrnode.node.daemon.composition import build_node
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
+from yrnode.node.deploy_watch import is_lease_held
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.served_files import has_served
@@ -145,12 +146,17 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
         served = partial(has_served, renderer.state_dir, local.current.text)
         errors, warnings = preflight.evaluate_start(host, specs, optional, served)
-    if errors and local.is_in_use:
+    if errors and local.is_in_use and not _awaits_deployment(local):
         hint = f" (in revision {local.current.number}; after an edit of the file, run: yrnode apply --local)"
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])
     warnings += (finding.line for finding in secret_files.check_secret_files(renderer.file, cluster))
     warnings += (f"{line}; yrnode will refuse to start when none of its components run" for line in writable)
     return loaded, errors + warnings
+
+
+def _awaits_deployment(local: LocalConfig) -> bool:
+    """Return whether `deploy` restarts this node. It has checked its file here, and applies it only afterwards."""
+    return bool(local.saved.current) and INSTALL_DIR.is_dir() and is_lease_held()
 
 
 @dataclass

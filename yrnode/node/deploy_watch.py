@@ -21,7 +21,7 @@ PERIOD_S = 2.0
 async def observe_deployment(state: NodeState) -> None:
     # A stop that arrives after the probe may belong to a new lease.
     stops = state.deploy_stops
-    is_expired = bool(stops) and not await asyncio.to_thread(_is_lease_held)
+    is_expired = bool(stops) and not await asyncio.to_thread(is_lease_held)
     stage = await asyncio.to_thread(read_image_stage, state.revisions.own_image_id)
     now = time.monotonic()
     since = {node: stop.since for node, stop in state.expired_stops.items()}
@@ -32,7 +32,7 @@ async def observe_deployment(state: NodeState) -> None:
         state.wake.set()
 
 
-def _is_lease_held() -> bool:
+def is_lease_held() -> bool:
     """Whether the agent of `deploy` has locked the installation, which the container shares with its host."""
     with open_fd(INSTALL_DIR, os.O_RDONLY) as fd:
         return not try_lock(fd, fcntl.LOCK_SH)
