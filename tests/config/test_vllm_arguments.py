@@ -1,4 +1,4 @@
-"""The cluster file, the importer and the demo read vLLM's flags alike, and an upgrade keeps what depends on them."""
+"""The cluster file, the importer and the demo read vLLM's flags alike."""
 
 import shlex
 from pathlib import Path
@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.vllm_spellings import SPELLINGS
-from tests.upgrade.file_variants import BASE, STORE, format_file
 from yrnode.config.arguments import parse_flags
 from yrnode.config.layout_flags import find_layout_flags
 from yrnode.config.load import parse_cluster_file
@@ -23,7 +22,11 @@ from yrnode.programs.vllm.spec.block_format import compute_block_format
 
 def load_with_flags(words):
     """The flags are items of a list in `args`."""
-    text = format_file(BASE | STORE | {"groups.p.args": f"{{max-model-len: [4096, {words}]}}"})
+    text = f"""cluster: c
+nodes: {{a: {{address: 10.0.0.1}}}}
+groups:
+  p: {{ranks: {{a: 2}}, model: /m, kv_connector: {{ascend_store: {{}}}}, args: {{max-model-len: [4096, {words}]}}}}
+"""
     return parse_cluster_file(text.encode(), "cluster.yaml", Path("/")).cluster
 
 
@@ -58,22 +61,34 @@ def test_a_short_flag_that_places_ranks_gets_a_warning(words, key):
     assert f"set {key}" in problem
 
 
-@pytest.mark.parametrize(
-    ("words", "digest"),
-    [
-        ("-ep", "840ebb988d91666f"),
-        ("-q, ascend", "92d7b14da845668f"),
-        ("-O3", "452a387a138cabda"),
-        ("-cc.mode=3", "1bac9bf71eda09f7"),
-        ("--pipeline, 1", "e3fd7da9e3d156d6"),
-        ("--revision=", "065c423d6bbb908b"),
-        ("--kv_t.kv_connector=AscendStoreConnector, --kv-transfer.kv_role, kv_both", "3dc8f2e602e352e5"),
-    ],
-)
-def test_the_digest_of_the_blocks_is_that_of_0_5_0(words, digest):
+def hash_blocks(words):
     cluster = load_with_flags(words)
-    assert hash_block_format(compute_block_format(cluster, cluster.groups["p"])) == digest
+    return hash_block_format(compute_block_format(cluster, cluster.groups["p"]))
 
 
-def test_a_container_gets_the_mounts_of_0_5_0():
-    assert list(list_flag_paths({"seed": ("1", "-sc.model=/draft", "--chat_template=/chat")})) == ["/chat"]
+def test_two_spellings_give_the_same_kind_of_blocks_only_for_the_same_setting():
+    settings = [
+        ["--seed, 1", "-ep", "-O3", "-cc.mode=3", "--pipeline, 1", "--served, m", "-tp, 1"],
+        ["-q, ascend", "--quantization=ascend"],
+        ["-q, awq"],
+        ["-pp, 2", "--pipeline, 2", "--pipeline_parallel_size=2"],
+        ["-dcp, 2", "--decode-context-parallel-size, 2"],
+        ["-pcp, 2"],
+        ["-sc.method=mtp", "--speculative-config.method, mtp"],
+        ["--tensorizer, 2"],
+        ["--revision="],
+        ["--revision"],
+    ]
+    digests = [set(map(hash_blocks, spellings)) for spellings in settings]
+    assert [len(same) for same in digests] == [1] * len(settings)
+    assert len(set.union(*digests)) == len(settings)
+
+
+@pytest.mark.parametrize("words", ["-tp, 2", "--tensor=2"])
+def test_a_short_flag_for_another_tensor_parallel_size_gives_other_blocks(words):
+    assert hash_blocks(words) != hash_blocks("--seed, 1")
+
+
+def test_a_container_gets_the_path_of_a_short_flag():
+    paths = list_flag_paths({"seed": ("1", "-sc.model=/draft", "--chat_template=/chat")})
+    assert sorted(paths) == ["/chat", "/draft"]

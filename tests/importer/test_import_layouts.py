@@ -228,6 +228,18 @@ def test_the_relay_is_put_in_front_of_prefill_and_decode(
     assert import_scripts(list(files), None).next_steps[-1].partition("set kind: relay, and remove ")[2] == unused
 
 
+@pytest.mark.parametrize(("key", "is_open"), [("", False), ("--api-key sesame", True)])
+def test_clients_of_a_proxy_still_need_no_key(convert: Import, key: str, is_open: bool) -> None:
+    lists = f"--prefiller-hosts {A} --prefiller-ports 8001 --decoder-hosts {B} --decoder-ports 8002"
+    files = {
+        f"{A}/run.sh": f"vllm serve /m --port 8001 {key} {mooncake('producer', 37000)}",
+        f"{B}/run.sh": f"vllm serve /m --port 8002 {key} {mooncake('consumer', 37000)}",
+        f"{A}/proxy.sh": f"python load_balance_proxy_server_example.py --host {A} {lists}",
+    }
+    router = parse_cluster_file(convert(files)["text"].encode(), "file", Path("/")).cluster.router
+    assert router.is_open == is_open
+
+
 def test_equal_proxies_are_one_router_and_another_one_is_a_service(convert: Import) -> None:
     lists = f"--prefiller-hosts {A} --prefiller-ports 8000 --decoder-hosts {B} --decoder-ports 8000"
     files = {f"{host}/run.sh": f"vllm serve /m &\n{SAMPLE} --host {host} --port 81 {lists}" for host in (A, B)}

@@ -29,9 +29,9 @@ def format_arguments(args: Mapping[str, Any]) -> list[str]:
     return words
 
 
-def parse_flags(args: Mapping[str, Any], *, as_written: bool = False) -> dict[str, Any]:
+def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
     """Read `args` as vLLM reads their command line (`parse_command_line`). A list may contain further flags."""
-    return parse_command_line(format_arguments(args), as_written=as_written)
+    return parse_command_line(format_arguments(args))
 
 
 def merge_node_args(group: Group, node: str) -> dict[str, Any]:

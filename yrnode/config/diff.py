@@ -21,7 +21,17 @@ def diff_clusters(old: Cluster, new: Cluster) -> list[ConfigChange]:
     """List the changes in the order of the file's keys. A key that is left out has its default."""
     effects = {".".join(key.path): key.declared.effect for key in walk_keys(new)}
     changes = diff_settings(old.model_dump(mode="json"), new.model_dump(mode="json"))
+    changes += _compare_default_flags(old, new)
     return [replace(change, effect=_find_effect(change.key, effects)) for change in changes]
+
+
+def _compare_default_flags(old: Cluster, new: Cluster) -> Iterator[ConfigChange]:
+    """Yield the one difference between two readings that no value shows (`Group.overrides_config_file`)."""
+    for name, group in new.groups.items():
+        before = old.groups.get(name)
+        if before and before.has_config_file and group.has_config_file:
+            was, now = (None if g.overrides_config_file else "left to its config file" for g in (before, group))
+            yield from _compare(f"default flags of {name}", was, now, is_secret=False)
 
 
 def _find_effect(key: str, effects: Mapping[str, Effect | None]) -> Effect | None:

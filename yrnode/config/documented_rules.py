@@ -1,6 +1,6 @@
 """Find settings that cannot work according to the documents of CANN, Mooncake or the datasystem.
 
-No NPU has confirmed these rules, so they give warnings. Versions before 0.4.0 reject such a file.
+No NPU has confirmed these rules, so they give warnings.
 """
 
 from collections.abc import Iterator

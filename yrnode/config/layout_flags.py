@@ -1,5 +1,5 @@
-"""Find flags and variables with which vLLM places a rank otherwise than yrnode. They get a warning, because earlier
-releases accept them."""
+"""Find flags and variables with which vLLM places a rank otherwise than yrnode. They get a warning, because a
+stored revision may have them."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -63,7 +63,7 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     for name, service in layout.list_node_services(cluster, node).items():
         if service.port:
             add(service.port, f"service {name}", "services", name, "check")
-    # A file of an earlier version may have the default port for something else.
+    # A file may use the default port for something else.
     is_free = not any(use.first <= api.peer_port <= use.last for use in uses)
     if cluster.etcd.tls and cluster.etcd.tls.cert and (is_free or "peer_port" in api.model_fields_set):
         add(api.peer_port, PEER_API, *api_path, "peer_port")

@@ -1,4 +1,4 @@
-"""Replace ordinary spellings by the ones that the models accept. yrnode 0.1.0 rejects all of them."""
+"""Replace ordinary spellings by the ones that the models accept."""
 
 import contextlib
 import re

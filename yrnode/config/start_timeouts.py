@@ -1,7 +1,4 @@
-"""The time for a start, where the cluster file has no `start_timeout`.
-
-The fields keep their constant defaults, because stored digests contain them.
-"""
+"""The time for a start, where the cluster file has no `start_timeout`."""
 
 from collections.abc import Mapping
 

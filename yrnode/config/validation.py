@@ -36,7 +36,7 @@ _LAYOUT_FLAGS = (
     *("data-parallel-start-rank", "data-parallel-rpc-port", "headless", "port"),
 )
 _VLLM_FLAGS = {"model": "model"} | {flag: layout_flags.GROUP_KEYS[flag] for flag in _LAYOUT_FLAGS}
-"""Flags of `vllm serve` that must not contradict a key of the group. Those that 0.1.0 accepts only get a warning."""
+"""Flags of `vllm serve` that must not contradict a key of the group. Other spellings only get a warning."""
 _OWN_KEY = "it has its own key; set"
 _FIXED = "yrnode sets it and needs its value; remove it"
 _WORKER_FLAGS = {

@@ -84,14 +84,11 @@ def convert_to_args(words: Iterable[str]) -> dict[str, Any]:
     return {name: values[0] if len(values) == 1 else values or True for name, values in flags}
 
 
-def parse_command_line(words: Iterable[str], *, as_written: bool = False) -> dict[str, Any]:
-    """Return the value of each flag by its full name, with JSON decoded and dotted keys merged.
-
-    With `as_written`, `-tp` is the flag `tp`, as in 0.5.0. That is for results which an upgrade must not change.
-    """
+def parse_command_line(words: Iterable[str]) -> dict[str, Any]:
+    """Return the value of each flag by its full name, with JSON decoded and dotted keys merged."""
     whole: dict[str, Any] = {}
     dotted: dict[str, Any] = {}
-    for name, values in _split_flags(map(_keep_spelling if as_written else normalize_flag, words)):
+    for name, values in _split_flags(map(normalize_flag, words)):
         _set_value(dotted if "." in name else whole, name.split("."), _parse_value(values))
     # Dotted keys replace the whole value of their flag.
     return whole | dotted
@@ -114,16 +111,6 @@ def _split_flags(words: Iterable[str]) -> list[tuple[str, list[str]]]:
         elif found:
             found[-1][1].append(word)
     return found
-
-
-def _keep_spelling(word: str) -> str:
-    """Write a flag as 0.5.0 read it: it completed only `--kv-transfer-config`, and took `--x=` for `--x`."""
-    if not _FLAG.fullmatch(word):
-        return word
-    if (full := normalize_flag(word)).startswith("--kv-transfer-config"):
-        word = full
-    flag, _, value = word.partition("=")
-    return word if value else flag
 
 
 def _parse_value(words: list[str]) -> Any:

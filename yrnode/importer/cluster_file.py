@@ -102,6 +102,9 @@ def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlT
     etcd = sections.build_etcd()
     behind = {key: [names[at] for at in positions] for key, positions in proxied.items()}
     router = RouterEntry(nodes, notes, comments).build(routers, behind) if routers else {}
+    if routers and _adds_key(routers[0], router) and any(map(_has_api_key, contents.servers)):
+        router["guard"] = False
+        comments["router", "guard"] = "clients need no API key, as before; set true once they all send the ranks' key"
     services = ServiceEntries(by_name, nodes, notes, comments, contents.served_ports)
     for cluster in ray_clusters:
         services.add_ray(cluster)
@@ -124,6 +127,19 @@ def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlT
         "router": router,
     }
     return {key: value for key, value in data.items() if value or value is False}, comments
+
+
+def _adds_key(proxy: ProxyCommand, router: YamlTable) -> bool:
+    """Whether a known proxy may serve clients that lack the ranks' API key, because it sends one by itself."""
+    if proxy.kind != "vllm-router":
+        return proxy.kind != "command"
+    names = {*proxy.args, *proxy.process.env}
+    own_keys = {"api-key", "api-key-validation-urls", "OPENAI_API_KEY", "API_KEY_VALIDATION_URLS"}
+    return PREFILL in router or bool(names & own_keys)
+
+
+def _has_api_key(server: ServeCommand) -> bool:
+    return "VLLM_API_KEY" in server.env or "api-key" in server.args
 
 
 def _list_env_scripts(contents: ScriptContents, comments: dict[KeyPath, str]) -> list[str]:

@@ -33,7 +33,7 @@ class Revision:
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
     `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
     `reading`: the first one that gives the text the meaning with which it was applied (`config/readings.py`).
-    `guards_entry`: the default of `router.guard` for this text. It is false only for a text of an earlier release.
+    `guards_entry`: the default of `router.guard` for this text. New text that relies on the default has true.
     `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0."""
 
     number: Count

@@ -66,7 +66,7 @@ def find_reason(edits: Edits, both: Edits, target="blue"):
         ({}, {"args.flag-of-a-later-release": True}, "flag-of-a-later-release"),
         ({}, {"args.no-disable-sliding-window": True}, "no-disable-sliding-window"),
         ({}, {"args.block": 64}, "block"),
-        ({}, {"args.allowed-media-domains": ["a", "-dcp", "2"]}, "dcp"),
+        ({}, {"args.allowed-media-domains": ["a", "-dcp", "2"]}, "decode-context-parallel-size"),
         ({}, {"args.allowed-media-domains": ["a", "--block_size=64"]}, "block-size"),
         ({"args.lora-modules": ["a=/1", "b=/2"]}, {"args.lora-modules": ["a=/1", "b=/3"]}, "lora-modules"),
         ({}, {"nodes.b.args.dtype": "float16"}, "dtype"),

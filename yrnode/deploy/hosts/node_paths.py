@@ -64,8 +64,7 @@ def select_host_paths(values: Iterable[Path | str | None]) -> tuple[str, ...]:
 
 def list_flag_paths(args: Mapping[str, Any]) -> Iterator[str]:
     """Yield the values in a group's `args` that belong to a vLLM flag which may name a file or a directory."""
-    # With a mount for `-sc` too, an upgrade would replace the container.
-    flags = parse_flags(args, as_written=True)
+    flags = parse_flags(args)
     return _list_texts(list(map(flags.get, _FLAGS_WITH_PATHS)))
 
 

@@ -103,7 +103,7 @@ async def apply_revision(
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
         if has_other_values:
-            reject_mixed_versions(snapshot, new.cluster)
+            _reject_mixed_versions(snapshot, new.cluster)
             await asyncio.to_thread(reject_closed_entry, _find_entry(sync.library), new.cluster, request.file)
         new = await asyncio.to_thread(add_hash_seeds, new, sync.library.loaded, snapshot)
         is_changed = (
@@ -243,7 +243,7 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     return new
 
 
-def reject_mixed_versions(snapshot: Snapshot, new: Cluster) -> None:
+def _reject_mixed_versions(snapshot: Snapshot, new: Cluster) -> None:
     """Raise RequestRejected during an upgrade, because the earlier version may reject or misread another text.
 
     A daemon that still runs on a removed node does not count.
@@ -272,7 +272,7 @@ def reject_closed_entry(old: LoadedRevision, new: Cluster, file: str) -> None:
     # A script that has failed may set a key.
     if old.error or any(may_have_client_key(cluster, old.engine_env) for cluster in (old.cluster, new)):
         problem = "the endpoint is open now, and by default it would reject clients without the ranks' API key"
-        advice = "set it in the cluster file to true to require the key, or to false to keep the endpoint open"
+        advice = "apply a file that sets it: true requires the key, and false keeps the endpoint open"
         raise UsageError(f"{file}: router.guard: {problem}; {advice}")
 
 

@@ -75,13 +75,16 @@ class Renderer:
     def interpret_text(self, new: Revision, known: Sequence[Revision], name: str) -> Revision:
         """Return the revision with the meaning of its text: that of the last `known` one that has it, or today's.
 
-        `name`: for messages. Raises UsageError.
+        `known` ends with the current revision. `name`: for messages. Raises UsageError.
         """
         if stored := next((each for each in reversed(known) if each.text == new.text), None):
             return replace(new, reading=stored.reading, guards_entry=stored.guards_entry)
         found = parse_cluster_file(new.text.encode(), name, self._base)
         found.reject_relay_errors()
-        return replace(new, reading=found.reading, guards_entry=True)
+        router = found.cluster.router
+        # Delete in 0.8.0, and store true: a daemon of 0.6.0 applies this value to the router's earlier revision too.
+        guards_entry = not known or known[-1].guards_entry or bool(router and router.is_guarded_by_default)
+        return replace(new, reading=found.reading, guards_entry=guards_entry)
 
     def parse_text(self, revision: Revision, name: str) -> Cluster:
         """Return its values as they are written. `name`: for messages. Raises UsageError."""

@@ -58,7 +58,7 @@ def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
         lease = describe_lease(list_connectors(transfer))
         own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names, LEASE_KEY: lease}
         own |= _select_group_keys(group)
-        nodes.append(own | _select_flags(flags) | _select_variables(cluster, group, server))
+        nodes.append(own | _select_flags(group, flags) | _select_variables(cluster, group, server))
     return _merge_nodes(nodes)
 
 
@@ -109,14 +109,13 @@ def _may_use_store(cluster: Cluster, group: Group, server: layout.Server) -> boo
 
 def _read_flags(group: Group, server: layout.Server) -> tuple[dict[str, Any], Any]:
     """Return the rank's flags, and its `--kv-transfer-config`."""
-    # The records of groups have a digest of these settings, which includes the names of the flags.
-    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank), as_written=True)
+    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
     return flags, flags.get(KV_TRANSFER_KEY) or build_transfer_config(group, None, 0)
 
 
 def _select_settings(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
     flags, transfer = _read_flags(group, server)
-    settings = _select_group_keys(group) | _select_flags(flags)
+    settings = _select_group_keys(group) | _select_flags(group, flags)
     for store in _list_store_settings(transfer):
         settings.update(_list_harmful_values(STORE, store))
     return settings | _select_variables(cluster, group, server)
@@ -126,9 +125,11 @@ def _select_group_keys(group: Group) -> dict[str, str]:
     return {"model": group.model, "tensor_parallel": str(group.tensor_parallel)}
 
 
-def _select_flags(flags: Mapping[str, Any]) -> dict[str, str]:
-    # The cluster file rejects any tensor-parallel size but that of `tensor_parallel`.
-    names = flags.keys() - {KV_TRANSFER_KEY, "tensor-parallel-size"}
+def _select_flags(group: Group, flags: Mapping[str, Any]) -> dict[str, str]:
+    names = flags.keys() - {KV_TRANSFER_KEY}
+    # Another size than that of `tensor_parallel` is only a warning in a short spelling such as `-tp`.
+    if str(flags.get("tensor-parallel-size")) == str(group.tensor_parallel):
+        names.remove("tensor-parallel-size")
     return dict(setting for name in sorted(names) for setting in _list_harmful_values(name, flags[name]))
 
 
