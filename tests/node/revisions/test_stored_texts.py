@@ -78,6 +78,7 @@ class StoredNode:
         state.cluster = state.cluster.with_record("serve", record, 1)
         state.revisions = replace(state.revisions, rollouts={"router": running})
         follow_revisions(state, 0.0)
+        state.update_cluster(state.cluster, 0.0)
 
         async def read_revision(revision_id):
             return self.files.load_text(revision_id)
