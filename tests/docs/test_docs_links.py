@@ -9,7 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.support.pages import ROOT, list_anchors, list_links, list_pages
-from tests.support.releases import VERSION_0_3_0, VERSIONS, require_commit
+from tests.support.releases import LAST_RELEASE, require_commit
 
 PAGES = list_pages()
 
@@ -51,9 +51,9 @@ def test_the_index_has_every_page_of_the_manual():
     assert linked | {manual / "index.md"} == {*manual.rglob("*.md"), manual / "../CHANGELOG.md"}
 
 
-@pytest.mark.parametrize("commit", list(VERSIONS)[list(VERSIONS).index(VERSION_0_3_0) :])
+@pytest.mark.parametrize("commit", ["2ac813c2", "b66a8e4d", "75924cd1", LAST_RELEASE])
 def test_each_page_of_a_released_site_exists_or_is_redirected(commit):
-    """0.3.0 is the first release with a site. The build of the site checks the targets of the redirects."""
+    """These are 0.3.0 and the later releases, which have a site. The build of the site checks the targets of the redirects."""
     require_commit(commit)
     files = subprocess.check_output(["git", "ls-tree", "-r", "--name-only", f"{commit}:docs"], cwd=ROOT, text=True)
     removed = {name for name in files.split() if name.endswith(".md") and not (ROOT / "docs" / name).exists()}

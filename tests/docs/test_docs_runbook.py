@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.pages import ROOT, list_anchors
-from tests.support.releases import FORMAT_1, LAST_RELEASE, VERSIONS, require_commit
+from tests.support.releases import FORMAT_1, FORMAT_2, LAST_RELEASE, require_commit
 from yrnode.api.runbook import find_section, make_anchor, render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.chinese import WORDS_ZH
@@ -58,7 +58,7 @@ def test_a_section_has_one_chinese_heading():
     assert len(sections) == len({section.heading for section in sections})
 
 
-@pytest.mark.parametrize("commit", [FORMAT_1, *VERSIONS])
+@pytest.mark.parametrize("commit", [FORMAT_1, FORMAT_2, LAST_RELEASE])
 def test_the_links_of_earlier_alerts_lead_to_a_section(commit):
     require_commit(commit)
     argv = ["git", "grep", "-oh", "docs/runbook.md#[a-z]*", commit, "--", "*alerts.yaml"]

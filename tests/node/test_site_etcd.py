@@ -7,7 +7,7 @@ from tests.support.cluster_file import cluster_file
 from tests.support.etcd import ETCD_34, ETCD_35, WHEEL_ETCD, encoded, post, read_version
 from tests.support.etcd_nodes import NODES, has_all_members, has_saved_membership, url
 from tests.support.node import RunningNode
-from tests.support.releases import VERSION_0_3_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 
 pytestmark = [
     pytest.mark.long,
@@ -74,8 +74,8 @@ def test_several_members_of_the_wheel_are_shown_until_the_advice_is_followed(mon
 
 
 def test_after_an_upgrade_a_member_moves_to_the_etcd_of_the_site_at_its_next_start(monkeypatch):
-    earlier = build_release(VERSION_0_3_0) / "yrnode"
-    monkeypatch.setenv("PATH", build_path(ETCD_35))
+    earlier = build_release(LAST_RELEASE) / "yrnode"
+    monkeypatch.setenv("PATH", build_path())
     # With a second node, etcd listens on the address of the first.
     with cluster(build_file(["n0"]), 1, start=False) as c:
         node = c["n0"]
@@ -88,6 +88,7 @@ def test_after_an_upgrade_a_member_moves_to_the_etcd_of_the_site_at_its_next_sta
         pids = node.pids()
 
         node.kill()
+        monkeypatch.setenv("PATH", build_path(ETCD_35))
         node.program = RunningNode.program
         node.start()
         node.wait_ready()

@@ -84,9 +84,10 @@ def run_new_commands(node):
     node.program = old_program
 
 
-def test_a_stack_with_relay_key_and_cache_keeps_its_processes_and_its_cache():
-    group = {"args": {"served-model-name": "demo", "api-key": KEY}}
-    with start_old_cluster(routed_file({"p": group}, {"kind": "relay", "groups": ["p"]}, cache=True)) as cluster:
+def test_a_stack_with_relay_key_and_cache_keeps_its_processes_and_its_cache(tmp_path):
+    (tmp_path / "key.sh").write_text(f"export VLLM_API_KEY={KEY}\n")
+    file = routed_file({"p": {}}, {"kind": "relay", "groups": ["p"]}, cache=True)
+    with start_old_cluster(file.changed({"env_from": [tmp_path / "key.sh"]})) as cluster:
         node = cluster["n0"]
         # Now the targets have different revisions.
         apply_changes(node, {"groups.p.args.max-num-seqs": 16}, "--rollout", "--traffic-timeout=1s")
