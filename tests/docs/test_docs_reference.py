@@ -15,7 +15,7 @@ from yrnode.config import limits
 from yrnode.config.cluster import Cluster
 from yrnode.explain.incidents.advice import ADVICE
 from yrnode.importer.shell import limits as script_limits
-from yrnode.model.cause import REASON_SUBSTITUTES, Reason
+from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
 from yrnode.programs.health_checks import list_checks
 
@@ -68,8 +68,8 @@ WITHOUT_CONDITION = {
 
 
 def test_a_new_problem_has_a_row_with_a_condition() -> None:
-    # Each problem at the end of `Reason` gets this substitute.
-    problems = {reason for reason, substitute in REASON_SUBSTITUTES.items() if substitute is Reason.CHECK_WARNING}
+    reasons = list(Reason)
+    problems = set(reasons[reasons.index(Reason.NOT_ANSWERING) :])
     listed = {reason for reason, row in ADVICE.items() if row.condition}
     assert problems - listed == WITHOUT_CONDITION
 

@@ -27,7 +27,6 @@ from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot, StartTimes
-from yrnode.model.versions import ClusterVersion
 from yrnode.node import state
 from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
@@ -44,7 +43,6 @@ WRITES = {*GroupOperation, *ClusterOperation} - {
     G.SAVE_RECORD,
     G.PUBLISH_PHASE,
     C.ACCEPT_REQUEST,
-    C.ACCEPT_VERSION,
     C.SAVE_ROLLOUT,
 }
 
@@ -96,7 +94,6 @@ WRITING = {
     C.PUBLISH_REQUEST: replace(snapshot(), operator_requests={"serve": OperatorRequest(3)}),
     C.REMOVE_FENCE: with_cluster(snapshot(), fences={ME: Fence("op", mod_revision=5)}),
     C.WRITE_REPLACEMENTS: replace(snapshot(), revisions=RevisionView(replacements=Replacements((REPLACEMENT,)))),
-    C.PUBLISH_VERSION: replace(snapshot(), cluster_version=ClusterVersion("0.2.0")),
 }
 
 

@@ -14,7 +14,6 @@ from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.revision import RolloutState
-from yrnode.model.versions import ClusterVersion
 from yrnode.policy.cluster import writes
 
 GROUP = serve(record(GroupState.STOPPING, n=4, nodes=(ME, "former")), nodes=(ME, "n1", "n2"))
@@ -58,13 +57,11 @@ def test_a_fence_is_removed_only_while_the_records_of_this_nodes_groups_are_unch
     assert action.conditions == (KeyUnchanged("fence", ME, mod_revision=5), SAME_RECORD)
 
 
-def test_a_request_or_version_replaces_only_the_one_that_was_read() -> None:
+def test_a_request_replaces_only_the_one_that_was_read() -> None:
     request = OperatorRequest(seq=1, mod_revision=3)
-    version = ClusterVersion(mod_revision=3)
-    filled = ClusterState(operator_requests={"all": request}, version=version)
+    filled = ClusterState(operator_requests={"all": request})
     for cluster, read in ((ClusterState(), 0), (filled, 3)):
         assert writes.publish_request("all", request, cluster).conditions == (KeyUnchanged("request", "all", read),)
-        assert writes.publish_version("v", version, cluster).conditions == (KeyUnchanged("version", "v", read),)
 
 
 KEPT = {
@@ -78,7 +75,6 @@ KEPT = {
     "longest_start_s": 1800.0,
     "collapsed_generation": 2,
     "incident": Incident("serve/3", NodeTime(), (DEATH,)),
-    "unknown_fields": (("later", "1"),),
 }
 RESET = {
     "backoff_s": 4.0,
@@ -88,7 +84,7 @@ RESET = {
     "written_at": 1e9,
     "began_at": NodeTime(ME, 1e9),
     "recovery": EngineRecovery(step=1),
-    "started_as": "0.2.0",
+    "started_as": "0.6.0",
     "started_at": 1.7e9,
 }
 

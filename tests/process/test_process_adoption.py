@@ -186,12 +186,12 @@ async def test_a_damaged_record_is_reported_and_can_be_renamed(process_lab: Proc
     assert instance_record.load_record(instance.record_path) is None
 
 
-async def test_unknown_fields_of_a_later_version_are_kept(process_lab: ProcessLab) -> None:
+async def test_unknown_fields_of_a_later_version_are_ignored(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(LIVE)
     data = json.loads(instance.record_path.read_text())
     instance.record_path.write_text(json.dumps({**data, "colour": "blue"}))
     instance_record.load_record(instance.record_path).save(instance.record_path)
-    assert json.loads(instance.record_path.read_text()) == {**data, "colour": "blue"}
+    assert json.loads(instance.record_path.read_text()) == data
 
 
 def test_a_failed_write_leaves_the_previous_file_unchanged(tmp_path: Path) -> None:

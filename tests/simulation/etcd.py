@@ -35,7 +35,6 @@ class SimulatedEtcd:
                     "record": state.records,
                     "request": state.operator_requests,
                     "fence": state.fences,
-                    "version": {name: state.version},
                     "replacements": {name: state.replacements},
                 }
                 stored = values[kind].get(name)

@@ -12,16 +12,7 @@ from tests.simulation import invariants
 from tests.simulation.etcd import SimulatedEtcd
 from tests.simulation.processes import COUPLED, ENGINE, GROUP, Process, get_group
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import (
-    Action,
-    PublishPhase,
-    PublishRequest,
-    PublishVersion,
-    RemoveFence,
-    SaveRecord,
-    Write,
-    WriteRecords,
-)
+from yrnode.model.action import Action, PublishPhase, PublishRequest, RemoveFence, SaveRecord, Write, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState
@@ -179,9 +170,6 @@ class SimulatedCluster:
                 etcd.remove_fence(name)
             case WriteRecords():
                 self._write_records(action)
-            case PublishVersion():
-                # The simulated nodes have no version of yrnode.
-                return False
         return True
 
     def _write_records(self, action: WriteRecords) -> None:

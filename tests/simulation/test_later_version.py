@@ -6,12 +6,11 @@ from dataclasses import replace
 import pytest
 
 from tests.simulation.faults import ALL_FAULTS, FAULTS_S, FaultInjection, run_faults
-from tests.simulation.invariants import InvariantViolation
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.support import future
 from yrnode.model.action import PublishRequest, WriteRecords
 from yrnode.model.cause import Reason
-from yrnode.model.group import GroupOperation, GroupRecord
+from yrnode.model.group import GroupOperation
 from yrnode.store import codec
 
 
@@ -21,7 +20,7 @@ def pass_through_etcd(value, *, is_later):
 
 
 class MixedCluster(SimulatedCluster):
-    """`written_back`: how often this version has replaced a value that had unknown fields."""
+    """`written_back`: how often this version has replaced a value that had an unknown reason."""
 
     written_back = 0
 
@@ -36,21 +35,19 @@ class MixedCluster(SimulatedCluster):
         before = self.etcd.state
         is_committed = super().commit(node, written, known)
         if is_committed and not is_later:
-            self._check_unknown_fields(action, before)
+            self._check_write(action, before)
         return is_committed
 
-    def _check_unknown_fields(self, action, before):
+    def _check_write(self, action, before):
         if action.operation is GroupOperation.RESTORE_RECORD:
             if action.cause.reason is Reason.ETCD_DATA_LOST and not any("INJECT etcd_is" in h for h in self.history):
                 self.fail(f"U: the record of {action.name} is taken for lost")
             return
         for group in action.records if isinstance(action, WriteRecords) else ():
             old, new = before.records[group].record, self.etcd.state.records[group].record
-            if (old.unknown_fields, old.rollout.unknown_fields) != (new.unknown_fields, new.rollout.unknown_fields):
-                self.fail(f"U: {action.operation.value} of {group} loses unknown fields")
             if old.has_same_state(new) and old.cause != new.cause:
                 self.fail(f"U: {action.operation.value} of {group} changes the cause {old.cause!r}")
-            self.written_back += bool(old.unknown_fields)
+            self.written_back += old.cause.reason == future.REASON
 
 
 def run_seed(seed):
@@ -59,17 +56,8 @@ def run_seed(seed):
 
 
 @pytest.mark.long
-def test_nothing_of_a_later_version_is_lost():
+def test_groups_recover_beside_a_later_version():
     results = [run_seed(seed) for seed in range(40)]
     states = [state for _, final in results for state in final.values()]
     assert states.count("serving") > 0.8 * len(states)
     assert sum(cluster.written_back for cluster, _ in results) > 40
-
-
-def test_a_version_that_drops_unknown_fields_is_detected(monkeypatch):
-    create = GroupRecord.begin_next_generation
-    monkeypatch.setattr(
-        GroupRecord, "begin_next_generation", lambda *a, **k: replace(create(*a, **k), unknown_fields=())
-    )
-    with pytest.raises(InvariantViolation, match=r"U: restart of \w+ loses unknown fields"):
-        list(map(run_seed, range(40)))

@@ -1,29 +1,22 @@
-"""What a later version of yrnode has stored is read, shown and written back, and 0.1.0 reads what this one stores."""
+"""What a later version of yrnode has stored is read and shown, or left unchanged if it has a later format."""
 
 import json
-import subprocess
 import time
 from dataclasses import replace
 
 import pytest
 
-from tests.node.test_values_fuzz import KEYS, NEW, RECORD, ROLLOUT, VALID, create_state_with_two_revisions, show
+from tests.node.test_values_fuzz import KEYS, NEW, RECORD, VALID, create_state_with_two_revisions, show
 from tests.support import future
 from tests.support.node_state import record_action
-from tests.support.releases import FORMAT_2, build_release
 from yrnode.model.action import AcceptRequest, ComponentAction, PublishRequest, SaveRecord, WriteRecords
-from yrnode.model.availability import ServingLevel
-from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest, RestartRequest
 from yrnode.model.engine_recovery import EngineRecovery, RankLoss
 from yrnode.model.event import EventType
-from yrnode.model.formats import FORMAT, OpenEnum
+from yrnode.model.formats import FORMAT
 from yrnode.model.group import GroupRecord, Phase, PhaseReport
 from yrnode.model.incident import Affected, IncidentSummary
-from yrnode.model.remedy import Remedy
-from yrnode.model.revision import CurrentRevision, ImageStage, RolloutRequest
-from yrnode.model.substitutes import SUBSTITUTES
-from yrnode.model.versions import ClusterVersion
+from yrnode.model.revision import CurrentRevision, RolloutRequest
 from yrnode.node.decisions import decide_actions
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.store import codec
@@ -36,7 +29,6 @@ WRITTEN_BACK = [
     replace(RECORD, recovery=EngineRecovery(1, losses=(LOSS,), cause=RECORD.cause)),
     OperatorRequest(3, restart=RestartRequest(2), rollout=RolloutRequest(NEW.id, 2)),
     CurrentRevision(NEW.id),
-    ClusterVersion("9.0.0", 1.7e9),
     NEW,
 ]
 
@@ -58,10 +50,11 @@ def state(tmp_path):
 
 
 @pytest.mark.parametrize("record", WRITTEN_BACK, ids=lambda record: type(record).__name__)
-def test_unknown_fields_and_names_are_written_back(record):
+def test_unknown_fields_are_ignored_and_unknown_names_are_written_back(record):
     value = encode_later(record)
     read = codec.decode_as(type(record), value)
-    assert json.loads(codec.encode(read)) == json.loads(value)
+    assert future.FIELD.encode() not in codec.encode(read)
+    assert codec.encode(read).count(future.REASON.encode()) == value.count(future.REASON.encode())
     assert codec.load_record(type(record), json.loads(json.dumps(codec.dump_record(read)))) == read
     assert hash(read) == hash(codec.decode_as(type(record), value))
 
@@ -73,13 +66,6 @@ def test_every_value_has_the_format_and_is_read_without_it(record):
     data = json.loads(codec.encode(record))
     assert data.pop("format") == FORMAT
     assert codec.decode_as(type(record), json.dumps(data).encode()) == record
-
-
-def test_changes_of_the_revision_keep_unknown_fields():
-    later = codec.decode_as(GroupRecord, encode_later(RECORD)).rollout
-    for changed in (later.roll_out(RolloutRequest(NEW.id, 5)), later.return_to_good("failed")):
-        assert changed.attempt != ROLLOUT.attempt or changed.revision != ROLLOUT.revision
-        assert codec.dump_record(changed)[future.FIELD] == future.VALUE
 
 
 def test_the_values_of_a_later_node_are_followed_and_shown(state):
@@ -104,7 +90,6 @@ NEWER = {
     "format": (KEYS.record("serve"), json.dumps({"format": FORMAT + 1, "epoch": "x"}).encode(), "format 3"),
     "valid but for its format": (KEYS.record("serve"), encode_later(RECORD, format=FORMAT + 1), "format 3"),
     "state": (KEYS.record("serve"), encode_later(RECORD, state="draining"), "draining is unknown"),
-    "large field": (KEYS.record("serve"), encode_later(RECORD, large="x" * 200_000), "unknown fields"),
     "request": (KEYS.operator_request("all"), b'{"format": 3}', "format 3"),
     "protocol": (KEYS.node("n1"), b'{"protocol_version": 2, "health": 1}', "protocol version 2"),
     "revision": (KEYS.current_revision, b'{"format": 3}', "format 3"),
@@ -140,6 +125,10 @@ def test_damage_is_not_taken_for_a_later_version(fields):
         codec.decode_as(GroupRecord, encode_later(RECORD, **fields))
 
 
+def remove_added_fields(data):
+    return {key: item for key, item in data.items() if key not in (future.FIELD, "format")}
+
+
 def test_events_of_a_later_version_stay_in_the_file_and_are_served(tmp_path):
     path = tmp_path / "events.jsonl"
     summary = IncidentSummary(RECORD.incident, (Affected("serve"),))
@@ -147,54 +136,6 @@ def test_events_of_a_later_version_stay_in_the_file_and_are_served(tmp_path):
     later = future.extend(event.to_dict()) | {"type": future.EVENT_TYPE}
     path.write_text(text := json.dumps(later | {"format": FORMAT}) + "\n")
     (read,) = EventLog(path).list_events_after(0)
-    assert read.to_dict() == later
+    assert read.to_dict() == json.loads(text, object_hook=remove_added_fields)
     assert read.format_line().startswith(f"serve/3 {future.EVENT_TYPE}: exited")
     assert {file.name: file.read_text() for file in tmp_path.glob("events.jsonl*")} == {path.name: text}
-
-
-def run_first_version(code, text=""):
-    argv = [build_release(FORMAT_2) / "python", "-I", "-c", code]
-    return subprocess.run(argv, input=text, text=True, stdout=subprocess.PIPE, check=True).stdout
-
-
-def test_every_name_that_the_first_version_lacks_has_a_substitute():
-    import yrnode.model.snapshot  # noqa: F401  imports all stored enums
-
-    # These are only in fields that the first version drops, or in keys that it does not read.
-    unread = (ImageStage, Remedy, ServingLevel)
-    kinds = [*(kind for kind in OpenEnum.__subclasses__() if kind not in unread), type(RECORD.state)]
-    imports = "".join(f"from {kind.__module__} import {kind.__name__}\n" for kind in kinds)
-    listing = ", ".join(f"list({kind.__name__})" for kind in kinds)
-    known = json.loads(run_first_version(f"import json\n{imports}print(json.dumps([{listing}]))"))
-    for kind, names in zip(kinds, known, strict=True):
-        written = {member: SUBSTITUTES.get(member, member) for member in kind}
-        assert [member for member, other in written.items() if other.value not in names] == []
-        assert all(type(other) is kind for other in written.values())
-
-
-def test_the_first_version_reads_a_substitute_and_this_one_the_real_name(monkeypatch, tmp_path):
-    monkeypatch.setitem(SUBSTITUTES, Reason.HUNG, Reason.CHECK_FAILED)
-    record = replace(RECORD, cause=Cause(Reason.HUNG, "hangs"))
-    value = codec.encode(record)
-    assert codec.decode_as(GroupRecord, value) == record
-    events = EventLog(tmp_path / "events.jsonl")
-    event = events.emit("yrnode", EventType.VERSION_REACHED, record.cause)
-    events.flush()
-    assert EventLog(tmp_path / "events.jsonl").list_events_after(0) == [event]
-    code = """
-from yrnode.model.group import GroupRecord
-from yrnode.store.codec import decode_as
-from yrnode.telemetry.event_file import parse_event
-record, event = decode_as(GroupRecord, input().encode()), parse_event(input())
-print(record.cause.reason.value, event.type.value, event.reason)
-"""
-    output = run_first_version(code, f"{value.decode()}\n{(tmp_path / 'events.jsonl').read_text()}")
-    assert output.split() == ["check-failed", "protocol-mismatch-resolved", "check-failed"]
-
-
-def test_the_substitute_of_a_later_version_decides_and_its_real_name_is_kept():
-    data = json.loads(codec.encode(RECORD))
-    data["cause"]["exact_reason"] = future.REASON
-    read = codec.decode_as(GroupRecord, json.dumps(data).encode())
-    assert read.cause.reason is Reason.EXITED
-    assert json.loads(codec.encode(read)) == data

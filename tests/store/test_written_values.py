@@ -20,7 +20,6 @@ from tests.support.pages import ROOT
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.event import Event
-from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupRecord, GroupState, PhaseReport
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.limits import MAX_NAME_LENGTH
@@ -34,7 +33,7 @@ from yrnode.telemetry.event_file import format_event_line, parse_event
 ROUNDS = 15
 ODD_TEXTS = ("", "\ud800", "a\udcffb", "\x00\n ", "word " * 3000, "😀" * 3000, "\udc80" * 1900)
 ODD_VALUES = (*ODD_TEXTS, -1, -0.5, 0.5, 2**36, 10**300, math.nan, math.inf, -math.inf, None, True, [1], {"a": 1})
-READERS = ("decode_as", "decode_if_valid", "load_record", "read_record", "SavedFile")
+READERS = ("decode_as", "decode_if_valid", "load_record", "parse_record", "read_record", "._read", "SavedFile")
 CRASH = Cause(Reason.KILLED, "was killed")
 INCIDENT = Incident("serve/2", NodeTime("a", 1.0), (CRASH,))
 RECORD = GroupRecord(2, GroupState.STOPPING, CRASH, nodes=("a", "b"), incident=INCIDENT)
@@ -56,13 +55,13 @@ def list_read_names(source: str) -> Iterator[str]:
 
 
 def list_stored_types() -> list[Any]:
-    """Return each type that the source passes to a reader, and each `Extensible`."""
+    """Return each type that the source passes to a reader."""
     found = []
     for module, source in find_sources(*READERS).items():
         names = vars(importlib.import_module(module))
         found += [names[name] for name in list_read_names(source) if name in names]
     records = (kind for kind in found if dataclasses.is_dataclass(kind) or get_origin(kind) is dict)
-    return sorted({*records, *Extensible.__subclasses__()}, key=str)
+    return sorted({*records, InstanceRecord}, key=str)
 
 
 STORED_TYPES = list_stored_types()
@@ -98,9 +97,8 @@ def create_record(kind: Any, rng: random.Random, *, is_required: bool) -> Any:
     hints = get_type_hints(kind, include_extras=True)
     for field in dataclasses.fields(kind):
         has_default = (field.default, field.default_factory) != (dataclasses.MISSING, dataclasses.MISSING)
-        if field.name != "unknown_fields":
-            value = create_value(hints[field.name], rng, is_required=is_required and not has_default)
-            object.__setattr__(record, field.name, value)
+        value = create_value(hints[field.name], rng, is_required=is_required and not has_default)
+        object.__setattr__(record, field.name, value)
     if is_required and kind is Machine:
         # The cluster file has validated it.
         object.__setattr__(record, "address", "10.0.0.1")
@@ -118,7 +116,7 @@ def pass_through_file(kind: Any, record: Any, path: Path) -> Any:
 
 
 def pass_through_event_log(_kind: Any, event: Event, _path: Path) -> Event:
-    return parse_event(format_event_line(event, for_first_version=False))
+    return parse_event(format_event_line(event))
 
 
 def pass_through_run_dir(_kind: Any, record: InstanceRecord, path: Path) -> InstanceRecord | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
-from yrnode.model.action import AcceptRequest, AcceptVersion, Action, ComponentAction, SaveRecord, SaveRollout
+from yrnode.model.action import AcceptRequest, Action, ComponentAction, SaveRecord, SaveRollout
 from yrnode.model.cluster import KnownNames
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import GroupLayout
@@ -74,5 +74,3 @@ def record_action(state: NodeState, action: Action, now: float) -> None:
             state.set_rollout(target, rollout)
         case AcceptRequest(target, _, request):
             state.accept_request(target, request)
-        case AcceptVersion(version=version):
-            state.cluster_version = version

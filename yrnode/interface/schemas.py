@@ -35,8 +35,6 @@ class _Generator(GenerateJsonSchema):
         found.pop("description", None)
         if kind not in _DESCRIBED_RECORDS:
             return {**found, "additionalProperties": False}
-        # Fields of a later version are not below this name, but beside the others.
-        found["properties"].pop("unknown_fields", None)
         for key, value in found["properties"].items():
             value.pop("default", None)
             value.update(_DESCRIBED_RECORDS[kind][key].describe())

@@ -17,7 +17,6 @@ from yrnode.model.group import GroupOperation, GroupRecord, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import RolloutState
-from yrnode.model.versions import ClusterVersion
 
 Catch = Callable[[str], AbstractContextManager[object]]
 """Returns a context for the named step, which may catch its error so that the following steps still run."""
@@ -63,16 +62,6 @@ class AcceptRequest:
 
 
 @dataclass(frozen=True)
-class AcceptVersion:
-    """Save the later version of the cluster that etcd has."""
-
-    operation = ClusterOperation.ACCEPT_VERSION
-    name: str
-    cause: Cause
-    version: ClusterVersion
-
-
-@dataclass(frozen=True)
 class WriteRecords:
     """Write a group's record to etcd, in one transaction with those of the groups that restart with it."""
 
@@ -109,16 +98,6 @@ class PublishRequest:
 
 
 @dataclass(frozen=True)
-class PublishVersion:
-    """Write the version that all nodes have reached to etcd."""
-
-    operation = ClusterOperation.PUBLISH_VERSION
-    name: str
-    version: ClusterVersion
-    conditions: tuple[Condition, ...]
-
-
-@dataclass(frozen=True)
 class RemoveFence:
     """Delete the fence of this node, which runs again."""
 
@@ -138,5 +117,5 @@ class WriteReplacements:
     conditions: tuple[Condition, ...]
 
 
-Write = WriteReplacements | WriteRecords | PublishPhase | PublishRequest | PublishVersion | RemoveFence
-Action = ComponentAction | SaveRecord | SaveRollout | AcceptRequest | AcceptVersion | Write
+Write = WriteReplacements | WriteRecords | PublishPhase | PublishRequest | RemoveFence
+Action = ComponentAction | SaveRecord | SaveRollout | AcceptRequest | Write

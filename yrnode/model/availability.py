@@ -8,7 +8,7 @@ from typing import Annotated
 from annotated_types import Gt, Lt
 
 from yrnode.model.cause import Reason
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import END, Count, Name, Text, WallTime
 
@@ -28,7 +28,7 @@ class ServingLevel(OpenEnum):
 
 
 @dataclass(frozen=True)
-class IntervalCause(Extensible):
+class IntervalCause:
     """Why the cluster did not serve fully during an interval.
 
     `kind`, `node` and `component` are those of a `Cause`. `affected`: the groups, or the router. `in_flight`: that of
@@ -45,7 +45,7 @@ class IntervalCause(Extensible):
 
 
 @dataclass(frozen=True)
-class Interval(Extensible):
+class Interval:
     """A period with one level of service.
 
     `evidence`: `SUSPECTED`, `WITNESSED`, `AGREED`, or 0 if the level is unknown. If two nodes differ about a moment,
@@ -69,7 +69,7 @@ Timeline = tuple[Interval, ...]
 
 
 @dataclass(frozen=True)
-class History(Extensible):
+class History:
     """The timeline that all nodes share. Its clock is `offset_s` ahead of the wall clock of the node `recorder`.
 
     So no stored time changes when a clock is set, or when a node with another clock continues.
@@ -90,7 +90,7 @@ class History(Extensible):
 
 
 @dataclass(frozen=True)
-class Downtime(Extensible):
+class Downtime:
     """A time around the absence of a node's daemon in which none of its ranks, or no router, had a process.
 
     It is on the clock of the history.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from yrnode.model.formats import Extensible
 from yrnode.model.limits import Count, Name, WallTime
 
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
@@ -13,7 +12,7 @@ MAX_HASH_SEED = 2**32 - 1
 
 
 @dataclass(frozen=True)
-class BlockKind(Extensible):
+class BlockKind:
     """The blocks that a group writes with one set of settings."""
 
     name: Name = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, truncate_fields
 
 MAX_DETAIL_LENGTH = 300
@@ -14,7 +14,7 @@ MAX_DETAIL_LENGTH = 300
 class Reason(OpenEnum):
     """The kind of a cause. Decisions depend on it, and metrics have it as a label.
 
-    A new one needs a row in `explain/incidents/advice.py`. If a decision reads it, it also needs a substitute below.
+    A new one needs a row in `explain/incidents/advice.py`.
     """
 
     START = "start"  # first start, or a start after a shutdown
@@ -76,7 +76,7 @@ class Reason(OpenEnum):
     SCALED_DOWN = "scaled-down"  # a group serves without the ranks that it has lost
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
-    # Further problems, which version 0.1.0 reads as `CHECK_WARNING`. Add a new one at the end.
+    # Further problems. Add a new one at the end.
     NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
     ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
     RESOURCE_LOW = "resource-low"  # open files, memory, disk space or another resource is nearly used up
@@ -107,20 +107,6 @@ class Reason(OpenEnum):
     REFUSED_SETTINGS = "refused-settings"  # a file that has served has settings that a first start would refuse
     UNPROTECTED = "unprotected"  # a running rank lacks a plug-in's protection against wrong responses
 
-
-_FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]
-REASON_SUBSTITUTES = {
-    **dict.fromkeys(_FURTHER_PROBLEMS, Reason.CHECK_WARNING),
-    Reason.ETCD_MEMBERS_LOST: Reason.ETCD_UNAVAILABLE,
-    Reason.ETCD_OVERLOADED: Reason.ETCD_UNAVAILABLE,
-    Reason.ETCD_ERRORS: Reason.ETCD_UNAVAILABLE,
-    Reason.ETCD_MOVED: Reason.ETCD_UNAVAILABLE,
-    Reason.WRONG_IMAGE: Reason.REVISION_BLOCKED,
-    Reason.SERVICE_FAILED: Reason.CHECK_WARNING,
-    Reason.NO_REMEDY: Reason.NOT_ROUTED,
-    Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
-}
-"""The substitute of each reason that version 0.1.0 lacks. It leads to the same decisions there (`substitutes.py`)."""
 
 COUNTED_REASONS = frozenset(
     {
@@ -165,7 +151,7 @@ HOST_PROBLEMS = frozenset(
 
 
 @dataclass(frozen=True)
-class Cause(Extensible):
+class Cause:
     """The reason for an action, an incident or a problem, and the component or node that caused it.
 
     With a `component` or a `node`, `message` is what happened to it, so that `describe` can put its name in front:

@@ -7,14 +7,12 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from yrnode.model.availability import Downtime
-from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
 from yrnode.model.remedy import LadderReport
 from yrnode.model.replacement import Replacements, Shutdown
 from yrnode.model.revision import ComponentRollout, CurrentRevision, RolloutRequest
-from yrnode.model.versions import ClusterVersion
 
 PROTOCOL_VERSION = 1
 """Changes when the shared keys change their meaning. Nodes write none of them while versions differ."""
@@ -24,7 +22,7 @@ REQUEST_MARK = "deploy-replaces-container"
 
 
 @dataclass(frozen=True)
-class RestartRequest(Extensible):
+class RestartRequest:
     """An operator's restart of a serving group. It is complete once the group has left `generation`.
 
     `drain_s`: the group and its `coupled_groups` first finish their requests, for at most this time. `node`: where
@@ -57,7 +55,7 @@ class OperatorCommand:
 
 
 @dataclass(frozen=True)
-class OperatorRequest(Extensible):
+class OperatorRequest:
     """What an operator requests for a target: a component, a group, a node, or `all`, which can only be paused.
 
     `seq`: of two requests for a target the later one counts (see `is_later`), also if etcd has lost data. `drain_s`:
@@ -206,7 +204,6 @@ class ClusterState:
     invalid_values: Mapping[str, InvalidValue] = field(default_factory=dict)
     current_revision: CurrentRevision | None = None
     newer_values: Mapping[str, str] = field(default_factory=dict)
-    version: ClusterVersion | None = None
     replacements: Replacements = field(default_factory=Replacements)
     shutdowns: Mapping[str, Shutdown] = field(default_factory=dict)
 
@@ -232,12 +229,10 @@ class ClusterState:
 
 
 class ClusterOperation(str, Enum):
-    """Names the actions on requests, rollouts, fences and the version in messages. See `model/action.py`."""
+    """Names the actions on requests, rollouts, fences and replacements in messages. See `model/action.py`."""
 
     ACCEPT_REQUEST = "accept-request"
     PUBLISH_REQUEST = "publish-request"
     SAVE_ROLLOUT = "save-rollout"
     REMOVE_FENCE = "remove-fence"
-    ACCEPT_VERSION = "accept-version"
-    PUBLISH_VERSION = "publish-version"
     WRITE_REPLACEMENTS = "write-replacements"

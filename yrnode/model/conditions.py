@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-KeyKind = Literal["record", "request", "fence", "version", "replacements", "node"]
+KeyKind = Literal["record", "request", "fence", "replacements", "node"]
 
 
 @dataclass(frozen=True)

@@ -8,13 +8,12 @@ from enum import Enum
 
 from yrnode.model.cause import Cause
 from yrnode.model.check_result import CheckResult
-from yrnode.model.formats import Extensible
 from yrnode.model.incident import NodeTime
 from yrnode.model.limits import Count, Name, Port
 
 
 @dataclass(frozen=True)
-class RankLoss(Extensible):
+class RankLoss:
     """Ranks that a generation has lost together. They stay stopped until the next one."""
 
     ranks: tuple[Name, ...]
@@ -23,7 +22,7 @@ class RankLoss(Extensible):
 
 
 @dataclass(frozen=True)
-class EngineRecovery(Extensible):
+class EngineRecovery:
     """A part of the group record. Each generation begins with the default values.
 
     Of the generation: `step` counts the changes of this value, `count` the recoveries, and `consecutive` those

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from yrnode.model.cause import Cause
-from yrnode.model.formats import Extensible
 from yrnode.model.limits import Id, Name
 
 PeerUrls = Mapping[str, str]
@@ -59,7 +58,7 @@ class EtcdMemberEntry:
 
 
 @dataclass(frozen=True)
-class SavedMembership(Extensible):
+class SavedMembership:
     """The cluster in which this node's member was last ready, saved outside the data directory.
 
     `cluster_id` and `member_id` are etcd's own numbers, 0 if they are not known.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import Enum
 from typing import Any
 
-from yrnode.model.formats import Extensible, OpenEnum, to_json_data
+from yrnode.model.formats import OpenEnum, to_json_data
 from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.lifecycle import ComponentOperation
@@ -145,7 +143,6 @@ class EventType(OpenEnum):
     CLOCK_CHANGED = "clock-changed", "clock changed"
     PROTOCOL_MISMATCH = "protocol-mismatch", "protocol versions differ"
     PROTOCOL_MISMATCH_RESOLVED = "protocol-mismatch-resolved", "protocol versions match again"
-    VERSION_REACHED = "version-reached", "version reached"
     API_PORT_IN_USE = "api-port-in-use", "API port in use"
     API_LISTENING = "api-listening", "API listening"
     EVENTS_SKIPPED = "events-skipped", "events skipped"
@@ -176,7 +173,7 @@ RECORD_EVENTS = {
 
 
 @dataclass(frozen=True)
-class Event(Extensible):
+class Event:
     """One thing that has happened on this node.
 
     `seq` orders events, also if the wall clock is changed. `at` is wall time in seconds.
@@ -200,9 +197,9 @@ class Event(Extensible):
     incident: IncidentSummary | None = None
     subject: str = ""
 
-    def to_dict(self, substitutes: Mapping[Enum, Enum] | None = None) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the JSON of the events file and of `GET /events`, without empty optional fields."""
-        values = to_json_data(self, substitutes)
+        values = to_json_data(self)
         required = ("target", "reason", "message")
         return {name: value for name, value in values.items() if value not in ("", None) or name in required}
 

@@ -11,7 +11,7 @@ from enum import Enum
 from yrnode.model.blocks import BlockKind
 from yrnode.model.cause import Cause
 from yrnode.model.engine_recovery import EngineRecovery
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, truncate_fields
 from yrnode.model.revision import RolloutState
@@ -37,7 +37,7 @@ class GroupState(str, Enum):
 
 
 @dataclass(frozen=True)
-class GroupRecord(Extensible):
+class GroupRecord:
     """The present generation of a group. The record in etcd counts, and each node saves the latest that it has read.
 
     A new field needs a default, and is kept by a restart unless `begin_next_generation` resets it.

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, WallTime, truncate_fields
 from yrnode.model.revision import RevisionReport
 from yrnode.model.start_history import StartHistory
 
 
 @dataclass(frozen=True)
-class NodeTime(Extensible):
+class NodeTime:
     """A moment on the wall clock of one node."""
 
     node: Name = ""
@@ -20,7 +20,7 @@ class NodeTime(Extensible):
 
 
 @dataclass(frozen=True)
-class FaultReport(Extensible):
+class FaultReport:
     """A fault that a node has observed. It may have begun up to `uncertainty_s` before its first sign at `at`."""
 
     cause: Cause
@@ -36,7 +36,7 @@ class Certainty(OpenEnum):
 
 
 @dataclass(frozen=True)
-class Incident(Extensible):
+class Incident:
     """One interruption of a group, `serve/5`, of a single component, `b/1234`, or of a machine, `b/lost-77`.
 
     `culprits`: until `is_final`, only the cause that was noticed first. `typical_start_s`: for nodes that have not
@@ -159,7 +159,7 @@ class NodeHealth:
 
 
 @dataclass(frozen=True)
-class Affected(Extensible):
+class Affected:
     """A group, or a single component with its node."""
 
     name: Name
@@ -170,7 +170,7 @@ class Affected(Extensible):
 
 
 @dataclass(frozen=True)
-class IncidentSummary(Extensible):
+class IncidentSummary:
     """An incident as one node sees it.
 
     `merged`: incidents with the same node or worker as their culprit. `phases`: seconds from the beginning to each

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from yrnode.model.formats import Extensible
 from yrnode.model.limits import Delay, Name, Text, WallTime
 
 
@@ -24,7 +23,7 @@ ALL_CLEAR = Situation()
 
 
 @dataclass(frozen=True)
-class Delivery(Extensible):
+class Delivery:
     """The last message to one receiver. It is recorded before it is sent, because a message without an answer may
     have arrived.
 
@@ -55,7 +54,7 @@ class SenderTerm:
 
 
 @dataclass(frozen=True)
-class DeliveryLog(Extensible):
+class DeliveryLog:
     """Which notifications were sent.
 
     Every sender has a copy. `deliveries`: by receiver. `has_served`: the first start of the cluster is over.

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from annotated_types import Ge, Lt
 
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import END, Count, Name, WallTime
 
 Seconds = Annotated[float, Ge(0), Lt(END)]
@@ -30,7 +30,7 @@ class StartOutcome(OpenEnum):
 
 
 @dataclass(frozen=True)
-class StartMarker(Extensible):
+class StartMarker:
     """A sign that a rank is in this phase, such as a line of its log. `percent`: of the weights."""
 
     phase: StartPhase
@@ -38,7 +38,7 @@ class StartMarker(Extensible):
 
 
 @dataclass(frozen=True)
-class RankStart(Extensible):
+class RankStart:
     """The progress and the outcome of one start of a rank.
 
     `incident`: that of its group, if any. `position`: where it is, or where it ended. `phases`: their durations,

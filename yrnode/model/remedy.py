@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause
-from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Name, Text, WallTime
 
 
@@ -20,7 +20,7 @@ class Remedy(OpenEnum):
 
 
 @dataclass(frozen=True)
-class Step(Extensible):
+class Step:
     """One remedy, and what it ends: the `generations` of groups, or the `instance` of the router.
 
     No later generation or instance matches, so each restarts once, however often the step is read.
@@ -33,7 +33,7 @@ class Step(Extensible):
 
 
 @dataclass(frozen=True)
-class Ladder(Extensible):
+class Ladder:
     """What the router's node saves.
 
     `passed_with`: the revision of the router and of each group when its test was last answered. `began_at`:

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 
-from yrnode.model.formats import Extensible
 from yrnode.model.incident import NodeTime
 from yrnode.model.limits import Count, Name, Text, WallTime
 from yrnode.model.revision import Revision
@@ -20,7 +19,7 @@ REPLACEMENTS = "replacements"
 
 
 @dataclass(frozen=True)
-class Machine(Extensible):
+class Machine:
     """The keys of a node that stay with it when its roles change. `env`: without secrets."""
 
     address: Name
@@ -32,7 +31,7 @@ class Machine(Extensible):
 
 
 @dataclass(frozen=True)
-class Replacement(Extensible):
+class Replacement:
     """One replacement, by which the node `new` gets all roles of `old`.
 
     `number`: counted from 1. `requested_by`: empty if it was automatic. `revision`: the number of the one that was
@@ -53,7 +52,7 @@ class Replacement(Extensible):
 
 
 @dataclass(frozen=True)
-class Replacements(Extensible):
+class Replacements:
     """The key in etcd, which every node saves. `history`: oldest first."""
 
     history: tuple[Replacement, ...] = ()

@@ -34,7 +34,6 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.start_history import StartHistory
 from yrnode.model.traffic import RelayCounts, RelayUsage
-from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 
 _NO_HISTORY = CheckHistory()
@@ -404,7 +403,6 @@ class NodeView:
     # NodeState.begin_shutdown
     shutting_down: bool = False
     # GroupCoordinator, and `restore_node`
-    cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
     # `start_address_checks`
     may_use_address: bool = True
     """False after a start without running components, until no other machine is found with this node's address."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from yrnode.model.formats import Extensible
 from yrnode.model.limits import Text, truncate_fields
 
 
 @dataclass(frozen=True)
-class StartFacts(Extensible):
+class StartFacts:
     """What a start depends on besides its revision. `fingerprints`: of files and variables, by path or name."""
 
     boot_id: str

@@ -1,26 +1,26 @@
-"""What is stored in place of the names that version 0.1.0 does not know, so that it reads the record or event."""
+"""Read the reasons and event types that releases up to 0.6.0 have stored beside a substitute.
 
-from collections.abc import Mapping
-from enum import Enum
+They wrote a name that 0.1.0 knew into `reason`, and the real one into `exact_reason`. Such values have the present
+format, and a daemon of 0.6.0 still writes them during an upgrade, so a migration cannot replace this.
+"""
+
 from typing import Any
 
-from yrnode.model.cause import REASON_SUBSTITUTES
-from yrnode.model.event import EventType
+from yrnode.model.formats import is_member_name
 
-SUBSTITUTES: Mapping[Any, Enum] = {
-    **REASON_SUBSTITUTES,
-    EventType.ETCD_MEMBER_PROMOTED: EventType.ETCD_MEMBER_ADDED,
-    EventType.ETCD_MEMBER_UPDATED: EventType.ETCD_MEMBER_ADDED,
-    EventType.ETCD_FOUND: EventType.ETCD_DATA_LOST,
-    EventType.OPERATOR_RECOVER_ETCD: EventType.OPERATOR_APPLY,
-    EventType.HEADLINE_CHANGED: EventType.SYSTEM_DETAIL,
-    EventType.REMEDY_STARTED: EventType.CHECK_FAILED,
-    EventType.REMEDY_HELPED: EventType.CHECK_PASSED,
-    EventType.REMEDIES_EXHAUSTED: EventType.CHECK_FAILED,
-    EventType.NOTIFICATION_SENT: EventType.API_LISTENING,
-    EventType.NOTIFICATION_FAILED: EventType.ACTION_FAILED,
-    EventType.NODE_REPLACED: EventType.REVISION_CURRENT,
-    EventType.OPERATOR_REPLACE: EventType.OPERATOR_APPLY,
-    EventType.VERSION_REACHED: EventType.PROTOCOL_MISMATCH_RESOLVED,
-}
-"""Each new member of a stored enum needs one that leads to the same decisions. The real name is stored too."""
+EXACT_PREFIX = "exact_"
+_FIELDS = ("reason", "type")
+
+
+def restore_exact_names(data: Any) -> None:
+    """Replace each substitute in the JSON data by the real name, at any depth."""
+    unvisited = [data]
+    while unvisited:
+        part = unvisited.pop()
+        if isinstance(part, list):
+            unvisited += part
+        elif isinstance(part, dict):
+            for name in _FIELDS:
+                if name in part and is_member_name(part.get(EXACT_PREFIX + name)):
+                    part[name] = part.pop(EXACT_PREFIX + name)
+            unvisited += part.values()

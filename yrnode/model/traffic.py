@@ -210,11 +210,11 @@ class NodeTraffic:
     history: Mapping[str, tuple[tuple[float, float, float], ...]]
     relay: RelayCounts | None = None
     relay_errors: RelayErrors | None = None
-    """None if the relay does not report, or if it or its daemon is older than 0.5.0."""
+    """None if the relay does not report."""
     holds_address: bool = False
     """The node holds `router.address`, so its relay has the clients."""
     clients: ClientTraffic | None = None
-    """None if the relay does not report, or if it or its daemon is older than 0.6.0."""
+    """None if the relay does not report."""
     failed_requests: tuple[FailedRequest, ...] = ()
     recorded_groups: tuple[str, ...] = ()
     """The node compares their speed by the records of its relay."""

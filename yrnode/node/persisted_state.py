@@ -1,4 +1,4 @@
-"""State that outlives the daemon: group records, operators' requests, which data etcd had, the version, the remedies.
+"""State that outlives the daemon: group records, operators' requests, which data etcd had, the remedies.
 
 A group record is saved before this node reports that it is clean or starts a member. Stops and operators' requests
 do not wait for that: a disk that is full or does not answer must not prevent a stop.
@@ -15,28 +15,25 @@ from typing import Any, TypeVar
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
-from yrnode.model.formats import Extensible, UnknownFields
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.remedy import Ladder
 from yrnode.model.snapshot import GroupView
-from yrnode.model.versions import ClusterVersion
 from yrnode.process import json_file
 from yrnode.store import codec
 from yrnode.store.saved_file import SavedFile
 
 ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"
-VERSION_FILE = "cluster-version.json"
 LADDER_FILE = "remedies.json"
 BACKENDS_FILE = "router-backends.json"
 GROUPS_DIR = "groups"
-T = TypeVar("T", bound=Extensible)
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class _SavedGroup(Extensible):
+class _SavedGroup:
     """The fields of `GroupView` that are saved."""
 
     record: GroupRecord
@@ -47,7 +44,7 @@ class _SavedGroup(Extensible):
 
 
 @dataclass(frozen=True)
-class _SavedEtcdData(Extensible):
+class _SavedEtcdData:
     """The saved form of `policy.cluster.cluster_sync.KnownEtcdData`."""
 
     etcd_data_id: Name = ""
@@ -55,7 +52,7 @@ class _SavedEtcdData(Extensible):
 
 
 @dataclass(frozen=True)
-class _SavedRequests(Extensible):
+class _SavedRequests:
     """The operators' requests, as they are saved.
 
     `stopped_components`: the reason for each. `operator_requests` are parsed one by one: an invalid one does not
@@ -67,7 +64,7 @@ class _SavedRequests(Extensible):
 
 
 @dataclass(frozen=True)
-class _SavedBackends(Extensible):
+class _SavedBackends:
     urls: tuple[Text, ...] = ()
 
 
@@ -83,7 +80,6 @@ class PersistedState:
     def __init__(self, state_dir: Path) -> None:
         self._dir = state_dir
         self._files: dict[Path, SavedFile[Any]] = {}
-        self._unknown_fields: dict[Path, UnknownFields] = {}
         self.unreadable_files: list[str] = []
         """One line for each file or request that was ignored."""
 
@@ -140,12 +136,6 @@ class PersistedState:
                 self.unreadable_files.append(f"{self._dir / REQUESTS_FILE}: request for {target} ignored: {e}")
         return stopped, requests
 
-    def save_cluster_version(self, version: ClusterVersion) -> Future[None]:
-        return self._write(self._dir / VERSION_FILE, version)
-
-    def load_cluster_version(self) -> ClusterVersion:
-        return self._read(self._dir / VERSION_FILE, ClusterVersion) or ClusterVersion()
-
     def save_ladder(self, ladder: Ladder) -> Future[None]:
         return self._write(self._dir / LADDER_FILE, ladder)
 
@@ -158,9 +148,8 @@ class PersistedState:
     def load_backends(self) -> frozenset[str]:
         return frozenset((self._read(self._dir / BACKENDS_FILE, _SavedBackends) or _SavedBackends()).urls)
 
-    def _write(self, path: Path, record: Extensible) -> Future[None]:
-        unknown = record.unknown_fields or self._unknown_fields.get(path, ())
-        return self._get_file(path, type(record)).save(replace(record, unknown_fields=unknown))
+    def _write(self, path: Path, record: object) -> Future[None]:
+        return self._get_file(path, type(record)).save(record)
 
     def _get_file(self, path: Path, kind: type[T]) -> SavedFile[T]:
         return self._files.setdefault(path, SavedFile(path, kind))
@@ -170,10 +159,7 @@ class PersistedState:
 
     def _read(self, path: Path, kind: type[T]) -> T | None:
         """Return None if there is no file, or an invalid one, which is renamed."""
-        record = self._get_file(path, kind).load(partial(self._rename_file, path))
-        if record is not None:
-            self._unknown_fields[path] = record.unknown_fields
-        return record
+        return self._get_file(path, kind).load(partial(self._rename_file, path))
 
     def _rename_file(self, path: Path, damage: Exception) -> None:
         renamed = json_file.rename_unreadable(path)

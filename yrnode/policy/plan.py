@@ -8,7 +8,6 @@ from yrnode.model.action import AcceptRequest, Action, Catch, SaveRecord, SaveRo
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
-from yrnode.policy.cluster.versions import decide_version_action
 from yrnode.policy.components import component
 from yrnode.policy.group import decision
 from yrnode.policy.ranks import engine_recovery
@@ -29,8 +28,6 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
     if any(isinstance(action, AcceptRequest | SaveRollout) for action in actions):
         # The new request or revision may change all other decisions.
         return actions
-    with catch("decision for the version"):
-        actions += filter(None, [decide_version_action(snapshot)])
     with catch("decision for spares"):
         actions += filter(None, [automatic.decide_action(snapshot)])
     if rollouts := list(decide_rollout_actions(snapshot, catch)):

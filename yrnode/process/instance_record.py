@@ -13,7 +13,7 @@ from typing import Annotated
 from annotated_types import Ge, Lt
 from pydantic import ValidationError
 
-from yrnode.model.formats import Extensible, restore_additions, to_json_data
+from yrnode.model.formats import to_json_data
 from yrnode.model.limits import END
 from yrnode.process import json_file, process_table
 from yrnode.process.process_table import InstanceMarks, ProcessInfo
@@ -37,7 +37,7 @@ class ProcessId:
 
 
 @dataclass(frozen=True)
-class InstanceRecord(Extensible):
+class InstanceRecord:
     """One run of a component."""
 
     component: str
@@ -67,8 +67,6 @@ class InstanceRecord(Extensible):
     """Device and inode of the file that it writes to."""
     digests: dict[str, str] = field(default_factory=dict)
     """The digests of the settings that a standby was started with."""
-    version: str = ""
-    """The version of the yrnode that launched it. Versions before 0.4.0 have not recorded it."""
 
     @property
     def marks(self) -> InstanceMarks:
@@ -93,10 +91,8 @@ def load_record(path: Path) -> InstanceRecord | None:
     if data is None:
         return None
     try:
-        record = get_adapter(InstanceRecord).validate_python(data)
+        return get_adapter(InstanceRecord).validate_python(data)
     except ValidationError as e:
         error = e.errors(include_url=False, include_context=False, include_input=False)[0]
         key = ".".join(map(str, error["loc"]))
         raise json_file.UnreadableFile(f"{path}: invalid {key}: {error['msg']}") from None
-    restore_additions(record, data)
-    return record

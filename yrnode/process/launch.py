@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from yrnode import __version__
 from yrnode.model.cause import Reason
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.process import directories, instance_output, instance_token, process_table
@@ -82,7 +81,7 @@ def launch_instance(
     try:
         instance = instance_id or create_instance_id()
         record = create_record(spec.name, owner, instance, (generation, group_generation), process_table.read_ticks())
-        record = replace(record, previous_shared_memory=list_shared_memory(), version=__version__)
+        record = replace(record, previous_shared_memory=list_shared_memory())
         # Before the program starts: if yrnode ends now, the next one finds the process by the mark in the record.
         record.save(path)
         spec.log_file.parent.mkdir(parents=True, exist_ok=True)

@@ -19,10 +19,6 @@ def list_checks() -> dict[str, CheckDescription]:
     return {f"{kind}.{check.name}": check for kind, program in PROGRAMS.items() for check in program.checks}
 
 
-def list_check_versions() -> dict[str, str]:
-    return {key: check.added_in for key, check in list_checks().items()}
-
-
 class _SwitchedOffCheck(Check):
     """Takes the place of a check that must send no test request.
 

@@ -20,7 +20,6 @@ from yrnode.model.cluster import (
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.replacement import Replacements, Shutdown
 from yrnode.model.revision import CurrentRevision, get_number
-from yrnode.model.versions import ClusterVersion
 from yrnode.store.codec import InvalidValueError, NewerValueError, decode_as, decode_data_id
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, KeyValue
@@ -77,8 +76,6 @@ def apply_events(
                 changes["etcd_data_id"] = value or ""
             case ("config",):
                 changes["current_revision"] = value
-            case ("version",):
-                changes["version"] = value
             case ("replacements",):
                 changes["replacements"] = value or Replacements()
             case ("groups", group, "record"):
@@ -102,8 +99,6 @@ def _decode_value(parts: tuple[str, ...], kv: KeyValue, names: KnownNames) -> An
             if not get_number(current.id):
                 raise InvalidValueError("id: not the ID of a revision")
             return current
-        case ("version",):
-            return replace(decode_as(ClusterVersion, kv.value), mod_revision=kv.mod_revision)
         case ("replacements",):
             return replace(decode_as(Replacements, kv.value), mod_revision=kv.mod_revision)
         case ("shutdowns", _):

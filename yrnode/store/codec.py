@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
 from yrnode.model.cluster import PROTOCOL_VERSION
-from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, restore_additions, to_json_data
-from yrnode.model.json_text import parse_json_or
+from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, to_json_data
+from yrnode.model.json_text import parse_object
 from yrnode.model.limits import END
 from yrnode.model.revision import Revision
-from yrnode.model.substitutes import SUBSTITUTES
+from yrnode.model.substitutes import restore_exact_names
 from yrnode.store.operations import KeyValue
 from yrnode.util.validity import InvalidValueError as InvalidValueError  # noqa: PLC0414  the readers raise it too
-from yrnode.util.validity import encode_valid, get_adapter, make_valid
+from yrnode.util.validity import encode_valid, get_adapter, make_valid, parse_record
 
 T = TypeVar("T")
 
@@ -23,8 +22,6 @@ MAX_VALUE_BYTES = 256 * 1024
 """The size limit of one value in etcd. Apart from revisions, the longest one names all nodes of a cluster."""
 MAX_REVISION_BYTES = 1400 * 1024
 """The size limit of a revision, which has the cluster file as a JSON text. etcd accepts requests of 1536 KB."""
-MAX_UNKNOWN_BYTES = MAX_VALUE_BYTES // 8
-"""The size limit of the unknown fields in one value. With more, the value that is written back could be too long."""
 _MARK = f'{{"{FORMAT_KEY}":{FORMAT},'.encode()
 _MAX_ID_LENGTH = 64
 _NOT_STORED = "mod_revision"
@@ -43,23 +40,15 @@ def encode(record: object) -> bytes:
 def decode_as(kind: type[T], value: bytes) -> T:
     """Convert a value of etcd to a record. Raises InvalidValueError."""
     limit = _get_size_limit(kind)
-    if value.startswith(_MARK) and len(value) <= limit:
-        # Nearly every value has only known fields, and is read six times faster like this.
-        with contextlib.suppress(ValidationError):
-            return get_adapter(kind).validate_json(b"{" + value.removeprefix(_MARK), strict=True, extra="forbid")
-    # The validation has a message for invalid JSON.
-    data = parse_json_or(value, None)
-    if isinstance(data, dict):
-        _reject_newer_format(data.pop(FORMAT_KEY, FORMAT))
+    # Nearly every value begins with the mark, and is parsed only once.
+    if not value.startswith(_MARK):
+        _reject_newer_format(parse_object(value).get(FORMAT_KEY))
     if len(value) > limit:
         raise InvalidValueError(f"{len(value)} bytes, at most {limit} are valid")
     try:
-        record = get_adapter(kind).validate_json(value, strict=True)
+        return parse_record(kind, value)
     except ValidationError as e:
-        raise _convert_error(e, data) from None
-    if restore_additions(record, data) > MAX_UNKNOWN_BYTES:
-        raise NewerValueError(f"its unknown fields have more than {MAX_UNKNOWN_BYTES} bytes")
-    return record
+        raise _convert_error(e, parse_object(value)) from None
 
 
 def decode_if_valid(kind: type[T], kv: KeyValue | None) -> T | None:
@@ -89,12 +78,11 @@ def dump_record(record: object, kind: type | None = None) -> Any:
 
 def load_record(kind: type[T], data: object) -> T:
     """Convert a part of a JSON file to a record. Raises InvalidValueError."""
+    restore_exact_names(data)
     try:
-        record = get_adapter(kind).validate_python(data)
+        return get_adapter(kind).validate_python(data)
     except ValidationError as e:
         raise _convert_error(e, data) from None
-    restore_additions(record, data)
-    return record
 
 
 def decode_data_id(value: bytes) -> str:
@@ -105,7 +93,7 @@ def decode_data_id(value: bytes) -> str:
 
 
 def _convert_record(record: object) -> Any:
-    data = to_json_data(record, SUBSTITUTES)
+    data = to_json_data(record)
     data.pop(_NOT_STORED, None)
     return data
 

@@ -21,7 +21,6 @@ class ClusterKeys:
         """The texts are not below `root`, because every node holds that in memory."""
         self.availability = self.revisions + "availability"
         """Beside the revisions: no node watches that prefix, and the role of yrnode may already write to it."""
-        self.version = self.root + "version"
         self.replacements = self.root + "replacements"
         self.acceptances = f"/yrnode/_accepted/{cluster}/"
         self.nodes = self.root + "nodes/"

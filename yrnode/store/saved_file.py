@@ -1,4 +1,4 @@
-"""A typed value in a JSON file. Fields of later versions are kept (`model/formats.py`)."""
+"""A typed value in a JSON file."""
 
 from __future__ import annotations
 

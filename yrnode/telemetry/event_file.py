@@ -11,43 +11,34 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
-from yrnode.model.cause import Reason
 from yrnode.model.event import Event
-from yrnode.model.formats import FORMAT, FORMAT_KEY, restore_additions
-from yrnode.model.substitutes import SUBSTITUTES
+from yrnode.model.formats import FORMAT, FORMAT_KEY
 from yrnode.telemetry.event_numbers import compute_reservation, read_reservation, save_reservation
 from yrnode.util.failure_counts import DROPS, FAILURES
 from yrnode.util.synced_files import replace_file, sync_directory
 from yrnode.util.threads import Lane
-from yrnode.util.validity import encode_valid, get_adapter
+from yrnode.util.validity import encode_valid, parse_record
 
 log = logging.getLogger("yrnode.events")
 
 EVENTS_FILE = "events.jsonl"
 """The file's name in state_dir."""
-_EVENT = get_adapter(Event)
 _TARGET_AND_TYPE = re.compile(rb'"target": "([^"]*)", "type": "([^"]*)"')
 
 EventFilter = Callable[[str, str], bool]
 """Selects events by their target and their type."""
 
 
-def parse_event(line: bytes | str) -> Event:
+def parse_event(line: bytes) -> Event:
     """Parse one line of the file. ValueError if it is not an event."""
-    event = _EVENT.validate_json(line, strict=True)
-    restore_additions(event, {key: value for key, value in json.loads(line).items() if key != FORMAT_KEY})
-    return event
+    return parse_record(Event, line)
 
 
-def format_event_line(event: Event, *, for_first_version: bool) -> bytes:
-    """Return an event's line in the file. `for_first_version`: yrnode 0.1.0 may have to read it."""
-    reason = next((reason for reason in Reason if reason == event.reason), event.reason)
-    data = replace(event, reason=reason).to_dict(SUBSTITUTES if for_first_version else None)
-    valid = json.loads(encode_valid(Event, {**data, FORMAT_KEY: FORMAT}))
-    # The readers of all releases search a line in this layout.
+def format_event_line(event: Event) -> bytes:
+    valid = json.loads(encode_valid(Event, {**event.to_dict(), FORMAT_KEY: FORMAT}))
+    # `read_selected_events` searches a line in this layout.
     return json.dumps(valid).encode() + b"\n"
 
 
@@ -152,8 +143,8 @@ class EventFile:
             replace_file(self.path, b"".join(line + b"\n" for line in lines if _find_event(line)), 0o640)
             log.warning("%s had damaged lines; it was moved to %s, and its valid events were kept", self.path, aside)
 
-    def append(self, event: Event, *, for_first_version: bool) -> None:
-        line = format_event_line(event, for_first_version=for_first_version)
+    def append(self, event: Event) -> None:
+        line = format_event_line(event)
         with self._pending_lock:
             if len(self._pending) == self._pending.maxlen:
                 self._lost += 1

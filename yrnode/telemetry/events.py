@@ -15,7 +15,6 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.redaction import Redactor
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.telemetry.event_file import EventFile, EventFilter, read_selected_events
 from yrnode.telemetry.log import JOURNAL_FIELDS
 
@@ -51,8 +50,6 @@ class EventLog:
         last_saved = max((e.seq for e in self._events), default=0)
         self.last_seq = self._file.reserve_numbers(last_saved) if self._file else 0
         """The highest number that may have been used, 0 before the first event."""
-        self.cluster_version = FIRST_VERSION
-        """The node may still return to this version, which then has to read the file."""
         self._subscribers: set[asyncio.Event] = set()
 
     def emit(
@@ -88,7 +85,7 @@ class EventLog:
         level = logging.WARNING if cause.is_problem or is_outage or type in MAY_NEED_ACTION else logging.INFO
         log.log(level, "%s", event.format_line(), extra={JOURNAL_FIELDS: build_journal_fields(event)})
         if self._file:
-            self._file.append(event, for_first_version=self.cluster_version == FIRST_VERSION)
+            self._file.append(event)
         for subscriber in self._subscribers:
             subscriber.set()
         return event

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from yrnode.model.redaction import shorten_text
+from yrnode.model.substitutes import EXACT_PREFIX, restore_exact_names
 
 log = logging.getLogger("yrnode.node")
 
@@ -36,6 +37,16 @@ def get_adapter(kind: type[T]) -> TypeAdapter[T]:
     if kind not in _ADAPTERS:
         _ADAPTERS[kind] = TypeAdapter(kind)
     return _ADAPTERS[kind]
+
+
+def parse_record(kind: type[T], text: bytes) -> T:
+    """Convert a JSON text to a record, and ignore unknown fields. Raises ValidationError."""
+    record = get_adapter(kind).validate_json(text, strict=True)
+    if EXACT_PREFIX.encode() not in text:
+        return record
+    data = json.loads(text)
+    restore_exact_names(data)
+    return get_adapter(kind).validate_json(json.dumps(data), strict=True)
 
 
 def make_valid(kind: type, data: Any) -> Any:

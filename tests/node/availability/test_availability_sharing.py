@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
-from tests.support import future
 from yrnode.explain.availability import sharing
 from yrnode.explain.availability.journal import Observation
 from yrnode.explain.availability.report import select_window
@@ -255,21 +253,6 @@ async def test_the_value_of_a_later_version_is_left_unchanged(site: Site) -> Non
     await run_outage(site)
     assert site.etcd.writes == 1
     await site.expect(*OUTAGE)
-
-
-async def test_the_last_record_keeps_the_fields_of_a_later_version(site: Site) -> None:
-    site.start("a")
-    await site.run(5)
-    site.power_off("a")
-    path = site.directory / "a" / downtime_log.DOWNTIMES_FILE
-    before = future.extend(json.loads(path.read_text()))
-    path.write_text(json.dumps(before))
-    site.start("a")
-    await site.run(5)
-    site.power_off("a")
-    after = json.loads(path.read_text())
-    assert after["saved_at"] > before["saved_at"]
-    assert after[future.FIELD] == future.VALUE
 
 
 def test_a_node_without_a_registration_has_the_last_turn() -> None:

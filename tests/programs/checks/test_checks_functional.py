@@ -196,23 +196,6 @@ async def test_a_late_prompt_is_no_dead_link_because_clients_have_hits(ranks, mo
     assert len(longer) >= max(late)
 
 
-@pytest.mark.parametrize("old", ["a", "b"])
-@pytest.mark.parametrize(
-    ("values", "passed"), [({}, True), ({"block": 2048}, True), ({"islands": {"a": "1"}}, False)]
-)
-async def test_a_node_that_ignores_the_length(ranks, monkeypatch, old, values, passed):
-    send = RankToVerify.send_prompt
-
-    async def send_first_length(rank, seed, words, timeout_s):
-        result = await send(rank, seed, PROMPT_WORDS if rank.name == old else words, timeout_s)
-        return replace(result, tokens=0) if rank.name == old else result
-
-    monkeypatch.setattr(RankToVerify, "send_prompt", send_first_length)
-    vars(ranks).update(values)
-    report = await verify(ranks, "a", "b")
-    assert (report.passed, report.is_cache_tested) == (passed, "block" not in values)
-
-
 async def test_replicas_get_the_prompts_of_each_other(ranks):
     same, other = BlockSharing("format"), BlockSharing("another")
     assert list_results(await verify(ranks, "a", "b", a=same, b=same)) == ["ok", "ok"]

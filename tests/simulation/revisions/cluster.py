@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from tests.simulation.processes import CACHE, Process, get_group
 from tests.simulation.revisions import invariants
@@ -12,7 +11,7 @@ from tests.simulation.revisions.node import RevisionNode, Task
 from tests.simulation.revisions.steps import Step
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import Action, PublishPhase, PublishRequest, PublishVersion, Write, WriteRecords
+from yrnode.model.action import Action, PublishPhase, PublishRequest, Write, WriteRecords
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupOperation, Phase
 from yrnode.model.revision import Revision, hash_text
@@ -91,10 +90,6 @@ class RevisionCluster(SimulatedCluster):
 
     def commit(self, node: RevisionNode, action: Write, known: ClusterState) -> bool:
         previous = self.etcd.state
-        if isinstance(action, PublishVersion):
-            self.etcd.state = replace(previous, version=action.version)
-            self.notify_watchers()
-            return True
         # Every transaction compares the node's registration.
         if node.name not in previous.nodes or not super().commit(node, action, known):
             return False

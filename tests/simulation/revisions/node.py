@@ -14,7 +14,6 @@ from tests.simulation.revisions import invariants
 from tests.simulation.revisions.cluster_files import render_file
 from tests.simulation.revisions.steps import Step
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode import __version__
 from yrnode.model.action import AcceptRequest, Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
@@ -23,7 +22,6 @@ from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import Revision, RevisionCheck, RolloutRequest, get_number
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import ClusterVersion
 from yrnode.node.operator.apply import CONFIRM_ATTEMPTS, CONFIRM_DELAY_S
 from yrnode.node.revisions import installation
 from yrnode.node.revisions.files import SavedRevisions
@@ -62,7 +60,6 @@ class RevisionNode(SimulatedNode):
         self._drains: dict[tuple[str, int], float] = {}
         """By group and number of the request: when the drain ends."""
         state = NodeState({}, node_name=self.name, etcd_status_since=self.cluster.now)
-        state.cluster_version = ClusterVersion(__version__)
         rendered = self._render(self.loaded, current.id)
         state.revisions = RevisionView(current.id, not saved.current, rendered, rollouts=saved.rollouts)
         installation.install_saved_revisions(state, saved.installed, self.cluster.now)

@@ -11,7 +11,7 @@ from tests.simulation.revisions.cluster_files import ClusterFile, render_file
 from tests.simulation.revisions.node import IO_S, RevisionNode, Task
 from tests.simulation.spares import invariants
 from yrnode import __version__
-from yrnode.model.action import PublishVersion, Write, WriteRecords, WriteReplacements
+from yrnode.model.action import Write, WriteRecords, WriteReplacements
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.replacement import Machine, Replacements, Shutdown, SpareSettings
@@ -153,16 +153,13 @@ class SpareCluster(RevisionCluster):
         super().start_process(node, name)
 
     def _commit(self, node: SpareNode, action: Write) -> bool:
-        if not isinstance(action, WriteReplacements | PublishVersion):
+        if not isinstance(action, WriteReplacements):
             is_written = super()._commit(node, action)
             if is_written and isinstance(action, WriteRecords):
                 invariants.check_writer(self, node, action)
             return is_written
         if not all(map(self.etcd.holds, action.conditions)):
             return False
-        if isinstance(action, PublishVersion):
-            self.etcd.write_value("version", action.version)
-            return True
         is_new = action.replacements.history[-1] not in self.log_book.written_at
         self.log(f"ETCD {node.name} writes {[(step.old, step.new) for step in action.replacements.history]}")
         invariants.record_replacements(self, action.replacements)

@@ -84,7 +84,7 @@ const ZH = {
   "node-killed": "与所有组件一同被终止", "lease-expired": "etcd 租约已过期",
   "node-ready": "就绪", "node-not-ready": "未就绪", "shutting-down": "正在停止", "detached": "已退出，组件继续运行",
   "action-failed": "等待中", "state-file-problem": "状态文件异常", "reconcile-failed": "内部错误", "task-failed": "内部错误",
-  "protocol-mismatch": "协议版本不一致", "protocol-mismatch-resolved": "协议版本恢复一致", "version-reached": "所有节点已达到该版本",
+  "protocol-mismatch": "协议版本不一致", "protocol-mismatch-resolved": "协议版本恢复一致",
   "api-port-in-use": "API 端口被占用", "api-listening": "API 已监听", "events-skipped": "部分事件已跳过",
   // phases of a start
   "imports": "导入模块", "weights": "加载权重", "compilation": "编译", "warm-up": "预热", "first-answer": "首次响应",

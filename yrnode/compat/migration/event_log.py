@@ -76,7 +76,7 @@ def convert_event_log(state_dir: Path) -> dict[Path, list[Event]]:
 
 
 def encode_events(events: list[Event]) -> bytes:
-    return b"".join(format_event_line(event, for_first_version=True) for event in events)
+    return b"".join(format_event_line(event) for event in events)
 
 
 def _convert_event(old: dict[str, Any]) -> Event | None:
@@ -89,7 +89,7 @@ def _convert_event(old: dict[str, Any]) -> Event | None:
         new["reason"] = convert_reason(old["reason"], text)
         new["message"] = text
         new["detail"] = old.get("evidence", "")
-        return parse_event(json.dumps(new))
+        return parse_event(json.dumps(new).encode())
     return None
 
 

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from yrnode.explain.availability.timeline import merge_timelines
 from yrnode.model.availability import SUSPECTED, Downtime, Interval, IntervalCause, ServingLevel, Timeline
 from yrnode.model.cause import Reason
-from yrnode.model.formats import Extensible
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.limits import Name, WallTime
 from yrnode.model.roles import Roles
@@ -31,7 +30,7 @@ _Spans = list[tuple[float, float]]
 
 
 @dataclass(frozen=True)
-class LastRecord(Extensible):
+class LastRecord:
     """What a daemon leaves for the next one. Times are on the clock of the history."""
 
     saved_at: WallTime

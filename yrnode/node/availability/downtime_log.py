@@ -65,4 +65,4 @@ class DowntimeLog:
 
     def save_record(self, now: float, observed_at: float, *, has_ended: bool) -> Future[None]:
         record = LastRecord(now, observed_at, self._boot, self.idle_tiers, has_ended, self.downtimes)
-        return self._file.save(replace(record, unknown_fields=self.last_record.unknown_fields))
+        return self._file.save(record)

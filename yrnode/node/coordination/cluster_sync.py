@@ -13,15 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
-from yrnode.model.action import (
-    PublishPhase,
-    PublishRequest,
-    PublishVersion,
-    RemoveFence,
-    Write,
-    WriteRecords,
-    WriteReplacements,
-)
+from yrnode.model.action import PublishPhase, PublishRequest, RemoveFence, Write, WriteRecords, WriteReplacements
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import ClusterState, Fence
 from yrnode.model.conditions import Condition, KeyKind, KeyUnchanged, NoLaterRequest, RingUnused, SameData
@@ -275,8 +267,6 @@ class ClusterSync:
             case PublishRequest(target, request, conditions):
                 put = Put(self.keys.operator_request(target), codec.encode(request))
                 await self._run_transaction(put, conditions, seen)
-            case PublishVersion(_, version, conditions):
-                await self._run_transaction(Put(self.keys.version, codec.encode(version)), conditions, seen)
             case WriteReplacements(_, replacements, conditions):
                 await self._run_transaction(Put(self.keys.replacements, codec.encode(replacements)), conditions, seen)
             case RemoveFence(node, cause, conditions):
@@ -307,8 +297,6 @@ class ClusterSync:
                 return self.keys.operator_request(name)
             case "fence":
                 return self.keys.fence(name)
-            case "version":
-                return self.keys.version
             case "replacements":
                 return self.keys.replacements
             case "node":

@@ -11,7 +11,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_head_node
 from yrnode.config.ports import list_node_ports
 from yrnode.explain.incidents.culprit import describe_culprits
-from yrnode.model.action import AcceptRequest, AcceptVersion, PublishPhase, SaveRecord, SaveRollout, Write
+from yrnode.model.action import AcceptRequest, PublishPhase, SaveRecord, SaveRollout, Write
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import RECORD_EVENTS, EventType
 from yrnode.model.group import GroupRecord, GroupState, Phase
@@ -65,9 +65,7 @@ class GroupCoordinator:
     _failed: dict[tuple[str, str], tuple[float, Callable[[], object]]] = field(default_factory=dict, init=False)
     """When each has failed, and how it is repeated."""
 
-    def perform_action(
-        self, action: SaveRecord | SaveRollout | AcceptRequest | AcceptVersion | Write, now: float
-    ) -> bool:
+    def perform_action(self, action: SaveRecord | SaveRollout | AcceptRequest | Write, now: float) -> bool:
         """Return whether the action is complete. Others are writes to etcd, or will be decided again because a file
         is not written yet."""
         match action:
@@ -80,12 +78,6 @@ class GroupCoordinator:
                 self.node_state.accept_request(target, request)
                 self.save_requests()
                 self.events.emit(target, EventType.REQUEST_ACCEPTED, cause)
-            case AcceptVersion(name, cause, version):
-                self.node_state.cluster_version = version
-                # If it cannot be saved, the next daemon reads it from etcd again.
-                self.persisted_state.save_cluster_version(version)
-                self.events.cluster_version = version.version
-                self.events.emit(name, EventType.VERSION_REACHED, cause)
             case PublishPhase(name, report) if report.phase is Phase.CLEAN:
                 if self._save_clean_generation(name, report.generation):
                     with_port = replace(report, rpc_port=self.choose_port(name))

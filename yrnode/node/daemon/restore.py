@@ -30,10 +30,8 @@ log = logging.getLogger("yrnode.node")
 
 def restore_node(node_state: NodeState, persisted_state: PersistedState, runners: Runners, events: EventLog) -> None:
     """Adopt the running components and load the saved state, once, before the first reconcile."""
-    node_state.cluster_version = persisted_state.load_cluster_version()
     node_state.ladder = persisted_state.load_ladder()
     node_state.known_backends = persisted_state.load_backends()
-    events.cluster_version = node_state.cluster_version.version
     for name, runner in runners.items():
         problems = _adopt_component(node_state, runner)
         view = node_state.components[name]

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.rendered import name_process_digest
@@ -28,7 +27,7 @@ KEPT_SETTINGS = 3
 
 
 @dataclass(frozen=True)
-class GoodStart(Extensible):
+class GoodStart:
     """The last start with these settings after which the group or component has served."""
 
     config_digest: str
@@ -94,10 +93,7 @@ class GoodStarts:
         else:
             is_saved = good is not None and good.generation == start.generation
         if start.serves and not is_saved:
-            unknown = good.unknown_fields if good else ()
-            good = GoodStart(
-                start.config_digest, start.generation, facts, compile_dir, start.instance, unknown_fields=unknown
-            )
+            good = GoodStart(start.config_digest, start.generation, facts, compile_dir, start.instance)
             self._save_start(start.name, good)
         state = self._node_state
         histories = {name: history for name, history in state.start_histories.items() if name != start.name}

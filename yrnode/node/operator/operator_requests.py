@@ -228,7 +228,6 @@ def record_request(
         restart=restart or (previous.restart if run is None else None),
         rollout=rollout or (previous.rollout if keeps_rollout else None),
         command=replace(command, seq=seq) if command else None,
-        unknown_fields=previous.unknown_fields,
     )
     if request.is_deploy_stop and previous.stops_target and not previous.is_deploy_stop:
         # It remains the operator's stop, which never expires.

@@ -270,7 +270,7 @@ def _list_joint_groups(request: OperatorRequest, stopping: Mapping[str, Operator
     """Return the groups that drain together.
 
     Those of one command wait for each other, because a request may pass from one to the next. If the command is not
-    known, as for a request of an earlier version, all stopping groups do.
+    known, as for a request that was stored before 0.4.0, all stopping groups do.
     """
     own = request.own_command
     commands = {name: other.own_command for name, other in stopping.items()}

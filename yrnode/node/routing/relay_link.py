@@ -83,7 +83,10 @@ class RelayLink:
             self.state.wake.set()
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
-        """Record the reports of all processes of the relay. There are none after its end."""
+        """Record the reports of all processes of the relay. There are none after its end.
+
+        A missing key is no error, because a relay that has not restarted through several upgrades still serves.
+        """
         state = self.state
         # An error in what only describes the traffic must not fail the relay's check.
         with state.catch("request records"):

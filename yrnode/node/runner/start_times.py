@@ -14,7 +14,6 @@ from typing import Annotated
 from pydantic import Field
 
 from yrnode.explain.status.operation_progress import SAVED_START_COUNT, compute_typical_time
-from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupState
 from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
@@ -25,7 +24,7 @@ START_TIMES_FILE = "start-times.json"
 
 
 @dataclass(frozen=True)
-class SavedStarts(Extensible):
+class SavedStarts:
     """The duration of the last starts with the same configuration. Another model, for example, takes another time.
 
     `config_digest` is empty if it is not known. The times then count for the present configuration.
@@ -91,8 +90,7 @@ class StartTimeHistory:
         if start and duration_s is not None and duration_s >= 0 and self._last_starts.get(key) != start:
             self._last_starts[key] = start
             seconds = [*seconds, round(duration_s, 3)][-SAVED_START_COUNT:]
-            unknown = saved.unknown_fields if saved else ()
-            self._saved = {**self._saved, key: SavedStarts(config_digest, seconds, unknown_fields=unknown)}
+            self._saved = {**self._saved, key: SavedStarts(config_digest, seconds)}
         return compute_typical_time(seconds)
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from yrnode.model.action import PublishRequest, PublishVersion, RemoveFence, WriteRecords
+from yrnode.model.action import PublishRequest, RemoveFence, WriteRecords
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterState, OperatorRequest
 from yrnode.model.conditions import Condition, KeyUnchanged, NoLaterRequest, RingUnused, SameData
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord
 from yrnode.model.replacement import REPLACEMENTS
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.model.versions import ClusterVersion
 
 
 def write_records(
@@ -43,11 +42,6 @@ def write_records(
 def publish_request(target: str, request: OperatorRequest, cluster: ClusterState) -> PublishRequest:
     stored = cluster.operator_requests.get(target)
     return PublishRequest(target, request, (KeyUnchanged("request", target, stored.mod_revision if stored else 0),))
-
-
-def publish_version(name: str, version: ClusterVersion, cluster: ClusterState) -> PublishVersion:
-    stored = cluster.version
-    return PublishVersion(name, version, (KeyUnchanged("version", name, stored.mod_revision if stored else 0),))
 
 
 def remove_fence(cause: Cause, snapshot: Snapshot) -> RemoveFence:

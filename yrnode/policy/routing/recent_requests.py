@@ -52,7 +52,7 @@ class RecentRequests:
     counts: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """All inference requests since the daemon's start, by the groups of their first attempt, or by "" without one."""
     is_recorded: bool = False
-    """Whether the relay runs, and sends records. One of 0.5.0 does not."""
+    """Whether the relay runs, and sends records."""
     running: RunningRequests = field(default_factory=RunningRequests)
     _kept: dict[tuple[str, int, tuple[bool, bool]], deque[SampledRequest]] = field(default_factory=dict)
 

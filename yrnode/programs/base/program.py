@@ -9,7 +9,6 @@ from pathlib import Path
 from yrnode.config.cluster import CheckSettings
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.model.versions import FIRST_VERSION
 from yrnode.process.cleanup.inventory import InventoryScope
 from yrnode.process.cleanup.leftover import Leftover
 from yrnode.process.exit import ProcessExit
@@ -42,8 +41,6 @@ class CheckDescription:
     """Usually the class of the check."""
     passes_if: str
     """The condition for a pass, as the generated documentation shows it."""
-    added_in: str = FIRST_VERSION
-    """The first version of yrnode that accepts its name in the cluster file."""
     sends_requests: bool = False
     """It sends requests as a client does, so the cluster file can switch it off."""
     off_with: str | None = None

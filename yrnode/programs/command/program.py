@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from yrnode.model.layout import SERVICE
-from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
@@ -14,10 +11,9 @@ from yrnode.programs.command.rollout import ROLLOUT
 from yrnode.programs.vllm.lifecycle.group_members import GroupMemberHooks
 
 CHECKS = (
-    replace(PROCESS, added_in=SECOND_VERSION),
+    PROCESS,
     CheckDescription(
         name="health",
-        added_in=SECOND_VERSION,
         create=service_checks.create_health_check,
         passes_if="the port or URL in the service's `check` responds; without `check`, the process has run for 1 s",
     ),

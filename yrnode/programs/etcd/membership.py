@@ -364,7 +364,7 @@ class EtcdMembership(LifecycleHooks):
         if membership is None or not membership.etcd_data_id:
             return
         saved = await asyncio.to_thread(etcd_data_dir.load_membership, self._directories.state_dir)
-        membership = replace(membership, etcd_version=version, unknown_fields=saved.unknown_fields if saved else ())
+        membership = replace(membership, etcd_version=version)
         if membership != saved:
             try:
                 with FAILURES.attempt(f"save {self._file}", OSError):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 
 from yrnode import relay
@@ -19,7 +19,6 @@ from yrnode.model.check_params import RelayParams
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.model.versions import THIRD_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program
@@ -104,13 +103,12 @@ PROGRAM = Program(
     rollout=RolloutRules(lambda *_: {}),
     explain_exit=explain_by_last_message,
     checks=(
-        replace(PROCESS, added_in=THIRD_VERSION),
+        PROCESS,
         CheckDescription(
             name="health",
             create=RelayHealthCheck,
             passes_if="each relay process accepts a cluster state update and reports its request counts, "
             "or is [busy](../explanation/relay.md#overload)",
-            added_in=THIRD_VERSION,
         ),
     ),
 )

@@ -7,7 +7,6 @@ from http import HTTPStatus
 
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.exit_causes import explain_by_last_message
@@ -78,7 +77,6 @@ CHECKS = (
         create=RelayHealthCheck,
         passes_if="with `kind: relay`, instead of `health`: each relay process accepts a cluster state update and "
         "reports its request counts, or is [busy](../explanation/relay.md#overload)",
-        added_in=FOURTH_VERSION,
     ),
     CheckDescription(
         name="completion",
@@ -94,7 +92,6 @@ CHECKS = (
         name="models",
         create=OtherModelsCheck,
         passes_if="a request for each [additional model](../guides/changing.md#several-models) gets a valid response",
-        added_in=SECOND_VERSION,
         sends_requests=True,
         off_with="completion",
         configure=lambda check, _: schedule_prompts(check, PROBE_TIMEOUT_S),

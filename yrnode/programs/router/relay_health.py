@@ -86,7 +86,7 @@ class RelayHealthCheck(Check):
                 return len(late)
 
     async def _read_progress(self) -> list[int]:
-        """Return no counters if they cannot be read, as with a relay of 0.4.0."""
+        """Return no counters if they cannot be read."""
         try:
             return await run_with_timeout(read_progress(self.params["progress_socket"]), self.spec.timeout_s / 2)
         except (OSError, ValueError, asyncio.TimeoutError):

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from yrnode.model.formats import Extensible
 from yrnode.policy.ranks.calibration import Calibration
 from yrnode.policy.ranks.speed import SpeedHistory
 from yrnode.store.saved_file import SavedFile
@@ -18,7 +17,7 @@ MAX_MODELS = 100
 
 
 @dataclass(frozen=True)
-class GoodRevision(Extensible):
+class GoodRevision:
     """What a group had before its rollout. `model`: a key of `SavedAnswers.models`. `template`: a hash of tokens."""
 
     model: str = ""
@@ -26,7 +25,7 @@ class GoodRevision(Extensible):
 
 
 @dataclass(frozen=True)
-class SavedAnswers(Extensible):
+class SavedAnswers:
     """The saved calibration of the probes.
 
     `models`: by model and kind of probe. The model that was calibrated last is the last one.

@@ -8,7 +8,6 @@ from functools import partial
 from yrnode.config.cluster import CheckSettings
 from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import CheckSpec
-from yrnode.model.versions import FIFTH_VERSION, SECOND_VERSION, THIRD_VERSION
 from yrnode.programs.base.checks.check_context import Check, CheckContext
 from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.process_check import PROCESS
@@ -92,7 +91,6 @@ CHECKS = (
     ),
     CheckDescription(
         name="sleep",
-        added_in=SECOND_VERSION,
         create=SleepCheck,
         passes_if="always. With sleep mode or `VLLM_SERVER_DEV_MODE`, the check reports whether the rank is asleep",
     ),
@@ -113,40 +111,34 @@ CHECKS = (
     ),
     _describe_prompts(
         name="answers",
-        added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, AnswersCheck),
         passes_if="the model responds correctly to easy prompts that it has passed before",
         configure=_configure_answers,
     ),
     _describe_prompts(
         name="speed",
-        added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, SpeedCheck),
         passes_if="a test request is not several times slower than usual",
         configure=_configure_without_urgency,
     ),
     _describe_prompts(
         name="handoff",
-        added_in=FIFTH_VERSION,
         create=HandoffCheck,
         passes_if="for prefill and decode with `kind: relay`: a prompt [passes both stages](#the-handoff)",
     ),
     CheckDescription(
         name="release",
-        added_in=FIFTH_VERSION,
         create=BlockReleaseCheck,
         passes_if="for the same ranks as `rank.handoff`: the engine has yrnode's plug-in, "
         "and prefill can reach the decode ranks' ports",
     ),
     _describe_prompts(
         name="resume",
-        added_in=THIRD_VERSION,
         create=ResumeCheck,
         passes_if="behind a [relay](../explanation/relay.md): an interrupted test stream resumes",
     ),
     _describe_prompts(
         name="template",
-        added_in=SECOND_VERSION,
         create=ChatTemplateCheck,
         passes_if="after a rollout, a test chat is tokenized as it was with the last good revision",
         configure=_configure_without_urgency,

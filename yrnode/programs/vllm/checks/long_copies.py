@@ -19,7 +19,7 @@ from yrnode.programs.vllm.spec.rank_packages import read_rank_file
 
 
 def read_copies(directory: Path, ranks: Sequence[int]) -> list[EngineCopies]:
-    """Return those of each engine, or of the only one if `ranks` is empty. A rank of 0.5.0 records none."""
+    """Return those of each engine, or of the only one if `ranks` is empty."""
     paths = [directory / f"{PROGRESS_PREFIX}{rank}" for rank in ranks]
     try:
         paths = paths or list(islice(directory.glob(f"{PROGRESS_PREFIX}*"), 1))

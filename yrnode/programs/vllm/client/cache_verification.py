@@ -29,7 +29,7 @@ USUAL_HIT_TOKENS = 5000
 SEED_BITS = 56
 TIMED_OUT = "long prompt timed out"
 UNAVAILABLE = "long prompt: HTTP 503"
-"""Nodes exchange these two as codes, also with version 0.3.0, so they cannot change."""
+"""Nodes exchange these two as codes, also during an upgrade, so they cannot change."""
 NO_SECOND_RANK = f"{NOT_TESTED}it needs two working ranks with the same model and block format"
 
 
@@ -37,8 +37,8 @@ NO_SECOND_RANK = f"{NOT_TESTED}it needs two working ranks with the same model an
 class PromptResult:
     """The outcome of a prompt that was sent to one rank.
 
-    `is_answered`: the rank has computed the prompt. It may also reject it without an `error`. `tokens`: 0 from yrnode
-    before 0.3.0, which ignores the requested length. `withheld`: why it was not sent (`engine_room.py`).
+    `is_answered`: the rank has computed the prompt. It may also reject it without an `error`.
+    `withheld`: why it was not sent (`engine_room.py`).
     """
 
     is_answered: bool = False
@@ -146,9 +146,8 @@ class CacheVerification:
             if Hit.PROVEN not in hits:
                 await self._record_miss(stored[0])
             busy_rounds += all(member.hit is not Hit.NONE for member in self._sources)
-            length.record(words, stored[0].tokens or words, Hit.PROVEN if Hit.PROVEN in hits else Hit.NONE)
-            # A node before 0.3.0 sends no longer prompts.
-            if not all(m.gets_prompts for m in self._sources) or not all(prompt.tokens for prompt in stored):
+            length.record(words, stored[0].tokens, Hit.PROVEN if Hit.PROVEN in hits else Hit.NONE)
+            if not all(m.gets_prompts for m in self._sources):
                 return
             receivers = self._sources
 
@@ -186,8 +185,7 @@ class CacheVerification:
         started_at = time.monotonic()
         result = await member.send_prompt(seed, words, LONG_PROMPT_TIMEOUT_S)
         if result.is_answered:
-            is_usable = result.tokens or words == FIRST_WORDS
-            return _Stored(member, seed, words, result.tokens, time.monotonic() - started_at) if is_usable else None
+            return _Stored(member, seed, words, result.tokens, time.monotonic() - started_at)
         if result.error in (TIMED_OUT, UNAVAILABLE) and words > FIRST_WORDS:
             self._length.record_no_answer(words, is_late=True)
         elif result.error:
@@ -198,14 +196,13 @@ class CacheVerification:
 
     async def _retrieve_prompt(self, member: Member, prompt: _Stored) -> None:
         result, rise = await self._send_again(member, prompt)
-        hit = find_external_hit(rise, result.tokens or prompt.tokens or prompt.words)
+        hit = find_external_hit(rise, result.tokens or prompt.tokens)
         is_late = result.error in (TIMED_OUT, UNAVAILABLE) and prompt.words > FIRST_WORDS
         if is_late and not (result.error == TIMED_OUT and await self._is_load_stuck(member, prompt, hit)):
             self._length.record_no_answer(prompt.words, is_late=True)
         else:
             member.error = result.error
-        is_usable = result.is_answered and (result.tokens or prompt.words == FIRST_WORDS)
-        member.hit = hit if is_usable and prompt.member is not member else None
+        member.hit = hit if result.is_answered and prompt.member is not member else None
         member.source = prompt.member.rank.name
 
     async def _is_load_stuck(self, member: Member, prompt: _Stored, hit: Hit) -> bool:

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 NOT_CONFIGURED = "not configured"
 NOT_REACHED = "node not reached"
 UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
-"""Nodes exchange it as a code, also with version 0.3.0, so it cannot change."""
+"""Nodes exchange it as a code, also during an upgrade, so it cannot change."""
 TIMEOUT_S = 60.0
 METRICS_TIMEOUT_S = 10.0
 CHAT_TOKENS = 8
@@ -138,7 +138,7 @@ class RankReport:
     """It has not found a prompt in the external cache that had to be there."""
     logged_errors: Mapping[str, str] = field(default_factory=dict)
     has_own_keys: bool = False
-    """Its keys identify its model, so it shares no blocks with a rank that yrnode 0.5.0 has started."""
+    """Its keys identify its model, so it shares no blocks with a rank without the cache plug-in."""
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
         """Redact its texts, which have responses of other programs."""

@@ -1,6 +1,6 @@
 """Compare the file of vLLM's `--config` with the cluster file, which alone places ranks and ports on all nodes.
 
-A difference is only a warning, because 0.1.0 runs such files.
+A difference is only a warning, because such a file may serve.
 """
 
 from __future__ import annotations

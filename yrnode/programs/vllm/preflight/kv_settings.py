@@ -57,7 +57,7 @@ def check_hash_seed(context: PreflightContext) -> list[Finding]:
     of_key = evaluate_hash_seeds(list_hash_seeds(cluster, groups) for groups in with_key)
     if any(finding.severity is Severity.BLOCKER for finding in of_key):
         return found
-    # 0.3.0 accepts any seed with a connector in `args`, and an upgrade must not be refused for it.
+    # Files with a connector in `args` and any seed already serve, and an upgrade must not stop them.
     return [replace(f, severity=Severity.WARNING) if f.severity is Severity.BLOCKER else f for f in found]
 
 

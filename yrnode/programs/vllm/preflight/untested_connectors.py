@@ -18,7 +18,6 @@ from yrnode.programs.vllm.preflight import model_description
 from yrnode.programs.vllm.preflight.model_description import ModelReader, read_model
 from yrnode.programs.vllm.preflight.rank_setup import ASCEND, RankSetup, read_rank_setup, read_release
 
-# The warning has the name that earlier releases gave to its first cause.
 NAME = "connectors"
 STORE_NAME = "failed cache loads"
 _DEFAULT_STORE = "mooncake"
