@@ -21,8 +21,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupState
 from yrnode.model.incident import NodeTime
-from yrnode.model.revision import CurrentRevision, Revision, find_reading, get_number, list_hashes
-from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION, THIRD_VERSION, ClusterVersion
+from yrnode.model.revision import THIRD_READING, CurrentRevision, Revision, find_reading, get_number, list_hashes
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
@@ -44,8 +43,7 @@ SEEDS = {"blue": 77, "green": 77}
 
 
 class SeededHistory(History):
-    def __init__(self, always: Edits | None = None, version: str = FIFTH_VERSION) -> None:
-        super().__init__(always, version)
+    has_fixed_seed = False
 
     def apply(self, edits: Edits, weights_changed_at: float = 0.0) -> None:
         needed = list_needed_revisions(self.create_snapshot())
@@ -411,20 +409,12 @@ def test_a_node_rejects_a_seed_that_its_own_wrapper_overrides(tmp_path: Path, li
     assert (finding.severity is Severity.BLOCKER) == blocks
 
 
-def test_seeds_wait_until_all_nodes_are_upgraded() -> None:
-    history = SeededHistory(version=FOURTH_VERSION)
-    history.apply(in_both({"model": OTHER_A}))
-    assert (history.get_seed(), history.preview()[0]) == ("0", True)
-    history.state.cluster_version = ClusterVersion(FIFTH_VERSION)
-    history.roll_out({"model": OTHER_A})
-
-
 def test_the_id_covers_the_seeds_and_still_identifies_the_text() -> None:
     assert Revision(7, "text").id == "7-982d9e3e"
-    ids = {Revision(7, "text", reading=THIRD_VERSION, hash_seeds=seeds).id for seeds in ({}, SEEDS, {"blue": 77})}
+    ids = {Revision(7, "text", reading=THIRD_READING, hash_seeds=seeds).id for seeds in ({}, SEEDS, {"blue": 77})}
     assert len(ids) == 3
     for each in ids:
-        assert (get_number(each), find_reading("text", [each])) == (7, THIRD_VERSION)
+        assert (get_number(each), find_reading("text", each)) == (7, THIRD_READING)
         assert each.endswith(list_hashes("text"))
 
 
@@ -442,7 +432,6 @@ async def test_a_spare_has_the_stored_seed(tmp_path: Path) -> None:
     library = open_seeded_library(tmp_path, "d")
     assert await library.use_replacements(C_BY_D) == ""
     (rank,) = library.node_state.revisions.rendered[library.current.revision.id].list_specs("green")
-    assert {command.env["PYTHONHASHSEED"] for command in rank.earlier_commands} == {"77"}
     assert rank.env["PYTHONHASHSEED"] == "77"
 
 

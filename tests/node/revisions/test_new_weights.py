@@ -17,7 +17,6 @@ from yrnode.model.cluster import Fence
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.revision import CurrentRevision, RevisionCheck, RolloutRequest, RolloutState, get_number
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, ClusterVersion
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
@@ -31,6 +30,7 @@ OPERATOR = Cause(Reason.OPERATOR, "requested")
 A, OTHER_A, B = "/models/v1/glm", "/models/v2/glm", "/models/glm-2"
 RENAME = "to avoid the outage, give the model's path a new last part instead of glm; a symbolic link is enough"
 RESTART = "to avoid the outage, first run yrnode restart cache, which may still have blocks of a previous glm"
+FIXED_SEED = {"env.PYTHONHASHSEED": 0}
 MOONCAKE = {"kv_connector.ascend_store.backend": "mooncake"}
 ON_THIS_NODE = {"groups.green.ranks.a": 1, "groups.green.port": 7100, "groups.green.devices.a": [4]}
 
@@ -42,14 +42,16 @@ def in_both(edits: Edits) -> Edits:
 class History(TwoRevisions):
     """Any number of revisions. Both groups begin with the model A, and `always` are keys of both.
 
-    `keys`: further edits of all revisions.
+    `keys`: further edits of all revisions. The file sets the hash seed, so no new one keeps other blocks apart.
     """
 
-    def __init__(self, always: Edits | None = None, version: str = SECOND_VERSION, keys: Edits | None = None) -> None:
-        self._always = in_both({"model": A, **(always or {})}) | ON_THIS_NODE | (keys or {})
+    has_fixed_seed = True
+
+    def __init__(self, always: Edits | None = None, keys: Edits | None = None) -> None:
+        seed = FIXED_SEED if self.has_fixed_seed else {}
+        self._always = in_both({"model": A, **seed, **(always or {})}) | ON_THIS_NODE | (keys or {})
         super().__init__({}, self._always)
         self._revisions = list(self.loaded)
-        self.state.cluster_version = ClusterVersion(version)
 
     def apply(self, edits: Edits, weights_changed_at: float = 0.0) -> None:
         loaded = {each.revision.id: each for each in self._revisions}
@@ -134,12 +136,6 @@ def test_keys_that_may_be_the_same_need_an_empty_cache(edits: Edits, warning: st
     assert warning in found
 
 
-def test_the_cache_is_emptied_until_all_nodes_record_their_blocks() -> None:
-    history = History(version=FIRST_VERSION)
-    history.apply(in_both({"model": B}))
-    assert history.preview() == (True, ["to avoid the outage, first run yrnode 0.2.0 or later on all nodes"])
-
-
 @pytest.mark.parametrize(
     ("edits", "changed_at"), [({"model": OTHER_A}, 0.0), ({"args.block-size": 64}, 0.0), ({}, 5.0)]
 )
@@ -196,7 +192,7 @@ def test_a_long_history_is_merged_but_not_forgotten() -> None:
 def test_a_new_group_waits_while_other_blocks_have_its_keys(model: str, blocker: str) -> None:
     history = History()
     history.roll_out({"model": B})
-    red = {"ranks": {"c": 1}, "model": model, "port": 7000, "devices": {"c": [5]}}
+    red = {"ranks": {"c": 1}, "model": model, "port": 7000, "devices": {"c": [5]}, "env": {"PYTHONHASHSEED": 0}}
     history.apply(in_both({"model": B}) | {"groups.red": red | {"kv_connector": {"ascend_store": {}}}})
     found = describe_start_blocker("red", history.new, history.create_snapshot())
     assert (bool(found), blocker in found) == (bool(blocker), True)

@@ -77,6 +77,7 @@ class StoredNode:
         record = GroupRecord(1, GroupState.RUNNING, Cause(Reason.START, ""), nodes=("a",), rollout=running)
         state.cluster = state.cluster.with_record("serve", record, 1)
         state.revisions = replace(state.revisions, rollouts={"router": running})
+        state.groups = {}
         follow_revisions(state, 0.0)
         state.update_cluster(state.cluster, 0.0)
 
@@ -157,6 +158,17 @@ def test_a_revision_with_an_old_key_starts_and_is_shown_and_applied_again(tmp_pa
     (shown,) = asyncio.run(describe_revisions(node.open_sync(), HistoryRequest((1,))))
     assert shown["text"] == old.text
     assert "restarts.max_delay" in node.list_changed_keys(number=1)
+
+
+def test_a_secret_that_is_stored_already_only_gets_a_warning(tmp_path):
+    def with_password(word):
+        return {"services.s": {"nodes": ["a"], "argv": ["redis-server", "--requirepass", word]}}
+
+    node = StoredNode(tmp_path, store(with_password("-abc12345")))
+    warnings = " ".join(node.compare(with_password("-abc12345") | EDIT)["warnings"])
+    assert ("it is a secret" in warnings, "abc12345" in warnings) == (True, False)
+    with pytest.raises(UsageError, match="it is a secret"):
+        node.compare(with_password("-other12345"))
 
 
 OPEN_ENTRIES = {
