@@ -97,6 +97,7 @@ def test_only_the_names_in_the_change_log_are_gone():
     released = {*list_names(parts), *list_documented_metrics(parts["metrics"])}
     present = {*list_names({name: PARTS[name]() for name in parts}), *list_scraped_metrics()}
     assert {name.split()[0] for name in released} == {"command", "flag", "route", "output", "key", "metric"}
-    assert sorted(released - present) == sorted(REMOVED)
+    gone = released - present
+    assert gone == REMOVED.keys(), f"gone since the last release: {', '.join(sorted(gone))}"
     announced = (ROOT / "CHANGELOG.md").read_text("utf-8").partition("### Removed names")[2].partition("\n#")[0]
     assert [name for name in REMOVED.values() if name not in announced] == []
