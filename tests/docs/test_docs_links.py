@@ -53,7 +53,7 @@ def test_the_index_has_every_page_of_the_manual():
 
 @pytest.mark.parametrize("commit", ["2ac813c2", "b66a8e4d", "75924cd1", LAST_RELEASE])
 def test_each_page_of_a_released_site_exists_or_is_redirected(commit):
-    """These are 0.3.0 and the later releases, which have a site. The build of the site checks the targets of the redirects."""
+    """The releases since 0.3.0 have a site. The build of the site checks the targets of the redirects."""
     require_commit(commit)
     files = subprocess.check_output(["git", "ls-tree", "-r", "--name-only", f"{commit}:docs"], cwd=ROOT, text=True)
     removed = {name for name in files.split() if name.endswith(".md") and not (ROOT / "docs" / name).exists()}

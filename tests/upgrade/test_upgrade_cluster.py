@@ -10,10 +10,9 @@ import signal
 import psutil
 import pytest
 
-from tests.support.cluster_file import cluster_file, free_everywhere
+from tests.support.cluster_file import address, cluster_file, free_everywhere
 from tests.support.etcd import encoded, post
-from tests.support.keys import etcd_url
-from tests.support.revisions import apply_changes, run_command
+from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.steady_client import SteadyClient
 from tests.support.waiting import repeat_for
 from tests.upgrade.upgraded_node import list_lost_events, list_pending, start_old_cluster
@@ -30,11 +29,13 @@ FREEZE_S = 2.5
 
 def read_history(cluster, name):
     """Return all values that a key of the cluster has had, oldest first."""
-    node = cluster["n0"]
-    request = {"key": encoded(f"/yrnode/{node.status()['cluster']}/{name}")}
+    # No daemon is asked, because it may be frozen.
+    file = read_file(cluster["n0"])
+    url = f"http://{address(0)}:{file['etcd']['client_port']}"
+    request = {"key": encoded(f"/yrnode/{file['cluster']}/{name}")}
     values = []
     for _ in range(1000):
-        found = post(etcd_url(node), "kv/range", request, 30).get("kvs")
+        found = post(url, "kv/range", request, 30).get("kvs")
         if not found:
             return values[::-1]
         values.append(json.loads(base64.b64decode(found[0]["value"])))
@@ -52,34 +53,31 @@ def read_command(cluster):
     return first
 
 
-def read_record(cluster):
-    return read_history(cluster, "groups/serve/record")[-1]
-
-
 def restart_group(cluster, writer, other):
-    """Kill the ranks so that `writer` most probably starts the next generation. Return the node that has done it.
+    """Kill a rank so that `writer` most probably starts the next generation. Return the node that has done it.
 
-    The rank of `writer` ends last, while the daemon of `other` is frozen.
+    The daemons are frozen in turn, so that `writer` is the last to become clean, and the first to see that all are.
     """
     cluster.wait("service", cluster.is_serving, 120)
     generation = cluster.get_running_generation() + 1
-    ranks = {name: cluster[name].pids()[f"rank/serve/{name[1:]}"] for name in (writer, other)}
-    os.kill(ranks[writer], signal.SIGSTOP)
-    os.kill(ranks[other], signal.SIGKILL)
+    rank = cluster[other].pids()[f"rank/serve/{other[1:]}"]
+    first, last = cluster[other].process, cluster[writer].process
 
-    def is_other_clean():
-        phase = read_history(cluster, f"groups/serve/phases/{other}")[-1]
-        return (phase["generation"], phase["phase"]) == (generation, "clean")
-
-    cluster.wait("the first clean node", is_other_clean)
-    cluster[other].process.send_signal(signal.SIGSTOP)
-    try:
-        os.kill(ranks[writer], signal.SIGKILL)
+    def wait_briefly(key, **expected):
         for _ in repeat_for(FREEZE_S):
-            if read_record(cluster)["state"] == "running":
-                break
+            if read_history(cluster, f"groups/serve/{key}")[-1].items() >= {"generation": generation, **expected}.items():
+                return
+
+    try:
+        last.send_signal(signal.SIGSTOP)
+        os.kill(rank, signal.SIGKILL)
+        wait_briefly(f"phases/{other}", phase="clean")
+        first.send_signal(signal.SIGSTOP)
+        last.send_signal(signal.SIGCONT)
+        wait_briefly("record", state="running")
     finally:
-        cluster[other].process.send_signal(signal.SIGCONT)
+        first.send_signal(signal.SIGCONT)
+        last.send_signal(signal.SIGCONT)
     cluster.wait("restart", lambda: min(cluster.get_generations())[0] >= generation and cluster.is_serving(), 180)
     cluster.wait("end of the incident", lambda: not any(n.status()["incidents"] for n in cluster.nodes.values()))
     assert cluster.get_running_generation() == generation

@@ -113,7 +113,7 @@ def test_a_stack_with_relay_key_and_cache_keeps_its_processes_and_its_cache(tmp_
         wait_for_restart(node, RANK, *kill_rank(node, RANK))
         # The new process has no block in its own cache.
         assert count_external_hits(node, RANK) > 0.9 * PROMPT_WORDS
-        apply_edit(node, "groups:", "groups: # edited")
+        apply_edit(node, "\nnodes:", "\nnodes: # edited")
         assert list_pending(node) == []
         assert [name for name, found in read_identities(node).items() if found != identities[name]] == [RANK]
 
@@ -168,7 +168,7 @@ def test_a_revision_with_an_old_key_runs_on_and_the_new_name_restarts_nothing():
         node.upgrade()
         node.wait_members(p="in")
         assert list_pending(node) == []
-        assert "router.groups" in apply_edit(node, "groups:", "groups: # edited", code=2)
+        assert "router.groups" in apply_edit(node, "\nnodes:", "\nnodes: # edited", code=2)
         apply_edit(node, "group: p", "groups: [p]", "--rollout")
         assert get_target(node, "router")["progress"] == "ready"
         assert (node.status()["config"]["revision"], list_pending(node)) == (2, [])
