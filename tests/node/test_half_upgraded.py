@@ -45,6 +45,6 @@ def test_the_group_restarts_with_equal_flags_and_the_old_node_keeps_its_features
 
         assert old.status()["versions"]["reached"] == old.status()["version"]
         run_command(old, "stop", "serve", "--drain")
-        nodes.wait("the stop", lambda: not nodes.pids("rank"))
+        nodes.wait("the stop", lambda: not any(nodes.pids("rank").values()))
         for node in (new, old):
             assert [word for word in ("ignored", "Traceback") if word in node.output.read_text()] == []

@@ -12,7 +12,7 @@ from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import manage
 from tests.support.rank_client import check
-from tests.support.revisions import apply_changes, change_file, read_file, run_command
+from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.webhook_receiver import WebhookReceiver
 
@@ -23,7 +23,9 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 def start_without_last_node(file: ClusterFile) -> Iterator[RunningCluster]:
     *present, absent = file["nodes"]
     with manage(RunningCluster(file, present)) as nodes:
-        nodes.wait_ready(180)
+        nodes["n0"].wait_ready(180)
+        for node in nodes.nodes.values():
+            node.wait_for_etcd()
         yield nodes
         assert not nodes["n0"].status()["peers"][absent]["up"]
 
@@ -57,7 +59,7 @@ def test_other_blocks_get_another_hash_seed() -> None:
         seed, workers = read_hash_seed(nodes), nodes.pids("worker")
         apply_changes(nodes["n1"], {"groups.serve.args.dtype": "float16"})
         run_command(nodes["n1"], "rollout", "serve")
-        nodes.wait_ready()
+        nodes["n0"].wait_ready()
         assert read_hash_seed(nodes) != seed
         assert nodes.pids("worker") == workers
 

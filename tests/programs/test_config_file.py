@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from tests.config.stored_text import parse_stored
 from tests.programs.conftest import by_name, flags
-from yrnode.config.cluster import Cluster
-from yrnode.model.versions import FIRST_VERSION
+from yrnode.model.revision import FIRST_READING
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.preflight.config_files import check_config_files
@@ -79,8 +79,7 @@ def test_the_key_in_the_file_is_a_secret(configure):
 
 def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):
     host = configure("tensor-parallel-size: 4\nshutdown-timeout: 60")
-    data = json.loads((tmp_path / "cluster.yaml").read_text())
-    host = replace(host, cluster=Cluster.model_validate(data, context={"reading": FIRST_VERSION}))
+    host = replace(host, cluster=parse_stored((tmp_path / "cluster.yaml").read_text(), FIRST_READING).cluster)
     found = flags(by_name(host)["rank/serve/0"].argv)
     assert (found["tensor-parallel-size"], found["shutdown-timeout"], found["host"]) == ("1", "10", "0.0.0.0")
     assert list_findings(host) == []

@@ -22,7 +22,7 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
     own = snapshot.revisions.of_router
     if router is None or own is None:
         return None
-    is_guarded = router.guard is not False and not own.is_entry_open
+    is_guarded = router.guard is not False
     if is_guarded and not own.api_keys:
         return None
     groups = {name: _describe_group(name, cluster, own, snapshot) for name in list_router_groups(cluster)}
