@@ -11,7 +11,6 @@ import pytest
 from tests.node.revisions.test_fenced_nodes import NEW_IMAGE, RANK
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
-from yrnode import __version__
 from yrnode.cli.status import format_text
 from yrnode.config import own_image
 from yrnode.deploy import lease
@@ -221,8 +220,7 @@ async def test_the_announced_image_is_read(installation, replaced, goal, b, expe
         ("just gone", 300, False),
         ("no etcd", 0, False),
         ("no etcd", 35, True),
-        ("0.4.0", 35, True),
-        (__version__, 300, False),
+        ("present", 300, False),
     ],
 )
 async def test_when_the_stop_of_another_node_is_an_outage(installation, of_b, after_s, is_outage):
@@ -232,8 +230,6 @@ async def test_when_the_stop_of_another_node_is_an_outage(installation, of_b, af
     state.accept_request("b", DEPLOY_STOP)
     await deploy_watch.observe_deployment(state)
     now = time.monotonic() + after_s
-    node = replace(state.cluster.nodes["b"], version=of_b if of_b == "0.4.0" else __version__)
-    state.cluster = replace(state.cluster, nodes={**state.cluster.nodes, "b": node})
     state.etcd_available = state.cluster_synced = of_b != "no etcd"
     if absent_s := {"absent": 100, "just gone": 5}.get(of_b):
         two.remove_node("b")

@@ -8,7 +8,6 @@ import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.commands import call_yrnode
-from yrnode import __version__
 from yrnode.cli.rollout import Rollout
 from yrnode.cli.traffic_check import choose_watched_groups
 from yrnode.model.cause import Cause, Reason
@@ -22,11 +21,9 @@ CAUSE = Cause(Reason.OPERATOR, "rollback requested")
 DONE = ("updated", "good")
 
 
-def update_blue(version=__version__):
+def update_blue():
     two = TwoRevisions({"groups.blue.args.seed": 1, "groups.green.args.seed": 1})
     two.run({"blue": RolloutState(two.new, 1, two.old, has_served=True)})
-    nodes = {name: replace(node, version=version) for name, node in two.state.cluster.nodes.items()}
-    two.state.cluster = replace(two.state.cluster, nodes=nodes)
     return two
 
 
@@ -73,8 +70,6 @@ def test_a_resumed_rollout_stops_at_a_warning_about_its_last_replica(is_confirme
 
 
 def test_a_restart_that_would_do_harm_or_nothing_is_refused():
-    with pytest.raises(RequestRejected, match=r"a yrnode before 0\.6\.0"):
-        request(update_blue("0.5.0"))
     with pytest.raises(RequestRejected, match="another rollout has changed it"):
         request(update_blue(), "3-00000000")
     two = update_blue()
