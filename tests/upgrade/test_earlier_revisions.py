@@ -47,7 +47,7 @@ def list_notices(node):
 
 def test_a_revision_keeps_its_reading_its_open_entry_and_its_old_key():
     port = free_everywhere(2, 8)
-    router = {"node": "n1", "port": port + 4, "kind": "relay", "groups": ["serve"]}
+    router = {"node": "n1", "port": port + 7, "kind": "relay", "groups": ["serve"]}
     file = cluster_file(2, first=port, args={"enable-prefix-caching": False}, router=router)
     text = str(file)
     with_old_key = str(file.changed({"router.groups": REMOVED, "router.group": "serve"}))
