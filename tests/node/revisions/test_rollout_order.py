@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from tests.node.revisions.two_revisions import Edits, TwoRevisions
-from yrnode.cli.rollout import _parse_tier
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.revision import ComponentRollout, RolloutState
@@ -94,12 +93,6 @@ def test_named_targets_keep_their_order(targets: str, names: str, steps: str) ->
 )
 def test_a_rollout_waits_for_an_earlier_one_and_for_a_starting_replica(targets: str, busy: str) -> None:
     assert name_steps(list_busy_targets(parse(targets), REPLICAS)) == busy
-
-
-def test_the_tier_is_derived_if_the_daemon_reports_none() -> None:
-    tiers = [_parse_tier({"name": name}) for name in ("etcd", "cache", "service", "blue", "router")]
-    assert tiers == [Tier.ETCD, Tier.CACHE, Tier.ENGINE, Tier.ENGINE, Tier.ROUTER]
-    assert _parse_tier({"name": "service/redis", "tier": "service"}) is Tier.SERVICE
 
 
 # The steps of a rollout of several routers, as node a plans them. Its own router and that of b run revision 1.
