@@ -15,19 +15,7 @@ from tests.support.pages import ROOT
 
 FORMAT_1 = "1140e47"
 FORMAT_2 = "750b868"
-VERSION_0_2_0 = "66112e3f"
-VERSION_0_3_0 = "2ac813c2"
-VERSION_0_4_0 = "b66a8e4d"
-VERSION_0_5_0 = "75924cd1"
 VERSION_0_6_0 = "e57ebd6b"
-VERSIONS = {
-    FORMAT_2: "0.1.0",
-    VERSION_0_2_0: "0.2.0",
-    VERSION_0_3_0: "0.3.0",
-    VERSION_0_4_0: "0.4.0",
-    VERSION_0_5_0: "0.5.0",
-}
-"""Of the releases whose daemon can be replaced while its components run."""
 LAST_RELEASE = VERSION_0_6_0
 _PROGRAMS = ("etcd", "etcdctl", "dscli")
 _SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"

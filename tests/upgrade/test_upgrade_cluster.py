@@ -65,7 +65,8 @@ def restart_group(cluster, writer, other):
 
     def wait_briefly(key, **expected):
         for _ in repeat_for(FREEZE_S):
-            if read_history(cluster, f"groups/serve/{key}")[-1].items() >= {"generation": generation, **expected}.items():
+            value = read_history(cluster, f"groups/serve/{key}")[-1]
+            if value["generation"] == generation and value.items() >= expected.items():
                 return
 
     try:

@@ -114,7 +114,7 @@ class StreamJournal:
 
     def set_prompt(self, tokens: Sequence[int]) -> None:
         self._has_prompt = True
-        # The second form is nine times slower. But a rank of 0.6.0 computes it, and continues no stream with another.
+        # The second form is nine times slower. But the previous release computes it, and refuses any other.
         prompt = hash_prompt(tokens) if self.is_handed_off else repr(tokens)
         origin = [switch.read_identity()[1], zlib.crc32(prompt.encode())]
         if self._origin not in ([], origin):
