@@ -97,7 +97,9 @@ def test_the_entry_of_an_upgraded_cluster_stays_open_until_the_file_closes_it(tm
         node.upgrade()
         url = node.router
         assert "no change" in run_command(node, "apply", "--rollout")
+        text = node.config.read_text()
         assert "router.guard" in apply_changes(node, {"router.relay": {"max_wait": "5m"}}, "--rollout", code=2)
+        node.config.write_text(text)
         wait_until_serving(node)
         assert post(url, *COMPLETION) == 200
         assert list_warning_commands(node) == ["status", "check"]

@@ -36,7 +36,7 @@ def test_the_upgrade_and_the_change_lose_no_request(nodes):
     with nodes.send_requests() as client:
         nodes["n2"].upgrade()
         nodes["n0"].upgrade()
-        refusal = apply_changes(nodes["n2"], {"router.kind": "relay"}, code=2)
+        refusal = apply_changes(nodes["n2"], {"router.kind": "relay"}, code=1)
         assert "n1" in refusal
         change_file(nodes["n2"], {"router.kind": "vllm-router"})
         nodes["n1"].upgrade()

@@ -133,9 +133,8 @@ def test_a_group_on_an_old_and_a_new_node_restarts_with_equal_commands():
         assert "no change" in run_command(new, "apply")
         changes = {"warn_only": ["connections"]}
         text = new.config.read_text()
-        refusal = apply_changes(new, changes, code=2)
-        assert "n1" in refusal
-        assert __version__ in refusal
+        refusal = apply_changes(new, changes, code=1)
+        assert f"on n1; {__version__} on n0" in refusal
         new.config.write_text(text)
 
         events = old.events()
