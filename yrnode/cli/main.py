@@ -111,6 +111,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     except OSError as e:
         _discard_output()
         return _report_error(f"yrnode: {e.filename or 'output'}: {e.strerror or e}", 1, ())
+    except UnicodeEncodeError as e:
+        if e.encoding == "utf-8":
+            raise
+        problem = f"the locale's encoding ({e.encoding}) lacks the character U+{ord(e.object[e.start]):04X}"
+        return _report_error(f"yrnode: {problem}; set LC_ALL=C.UTF-8", EXIT_USAGE, ())
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     return code
