@@ -44,11 +44,10 @@ def test_a_missing_image_is_reported_once():
     assert ContainerComparison([], [blocker], None).add_findings([repeated, other]) == [other, blocker]
 
 
-@pytest.mark.parametrize(("code", "table"), [(0, b"| NPU |"), (1, None)])
-def test_the_npu_table_of_the_host_keeps_its_name_in_the_archive(code, table):
+@pytest.mark.parametrize("code", [0, 1])
+def test_the_archive_has_the_npu_table_of_the_host(code):
     readings = DriverReadings([0], {"npu-smi info": describe_exit(code, "| NPU |", "")})
     files = {name: read() for name, read in _list_driver_sources(readings).items()}
-    assert files.get("host/npu-smi-outside-container") == table
     assert files["host/npu-smi"].startswith(b"| NPU |")
 
 

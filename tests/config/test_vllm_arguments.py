@@ -66,6 +66,19 @@ def hash_blocks(words):
     return hash_block_format(compute_block_format(cluster, cluster.groups["p"]))
 
 
+@pytest.mark.parametrize(
+    ("words", "digest"),
+    [
+        ("--seed, 1", "952f6e7538d4684e"),
+        ("--quantization, ascend", "faf69dcae60fb505"),
+        ("--block-size, 64", "f2129b369840f748"),
+        ("--speculative-config.method, mtp", "732523587d994758"),
+    ],
+)
+def test_the_digest_of_the_blocks_is_the_one_that_group_records_have_stored(words, digest):
+    assert hash_blocks(words) == digest
+
+
 def test_two_spellings_give_the_same_kind_of_blocks_only_for_the_same_setting():
     settings = [
         ["--seed, 1", "-ep", "-O3", "-cc.mode=3", "--pipeline, 1", "--served, m", "-tp, 1"],

@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
     client = DaemonClient(locate_daemon(args, warn=False), APPLY_TIMEOUT_S)
     result: ComparedFileJson = client.post("/control/apply", {**body, "dry_run": True})
     rejected: dict[str, str] = {}
-    print_progress(args, *_format_comparison(result), *result.get("replacements", ()))
+    print_progress(args, *_format_comparison(result), *result["replacements"])
     if result["changed"] and not args.dry_run:
         require_confirmation(args, "apply", f"Apply as revision {result['revision']}?")
         applied: AppliedFileJson = client.post(

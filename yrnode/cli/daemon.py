@@ -145,8 +145,9 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         # Only the very first start fails for a service: later, the ranks must come back after a reboot.
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
         served = partial(has_served, renderer.state_dir, local.current.text)
-        errors, warnings = preflight.evaluate_start(host, specs, optional, served)
-    if errors and local.is_in_use and not _awaits_deployment(local):
+        is_deployed = _awaits_deployment(local)
+        errors, warnings = preflight.evaluate_start(host, specs, optional, served, only_protective=is_deployed)
+    if errors and local.is_in_use:
         hint = f" (in revision {local.current.number}; after an edit of the file, run: yrnode apply --local)"
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])
     warnings += (finding.line for finding in secret_files.check_secret_files(renderer.file, cluster))

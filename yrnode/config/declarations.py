@@ -60,12 +60,12 @@ def walk_keys(part: Model, path: tuple[str, ...] = ()) -> Iterator[Key]:
                 yield from walk_keys(item, (*key.path, name))
 
 
-def dump_for_digest(part: Model, *, keep: Effect | None = None) -> dict[str, Any]:
-    """Return the keys that take effect with a rollout, and those with the effect `keep`."""
+def dump_for_digest(part: Model) -> dict[str, Any]:
+    """Return the keys that take effect with a rollout."""
     values = part.model_dump(mode="json")
     for key in reversed(list(walk_keys(part))):
         *parents, name = key.path
-        if key.declared.effect not in (None, keep):
+        if key.declared.effect is not None:
             del functools.reduce(dict.__getitem__, parents, values)[name]
     return values
 

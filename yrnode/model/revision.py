@@ -41,6 +41,7 @@ class Revision:
     applied_by: Text = ""
     applied_at: WallTime = 0.0
     scripts_changed_in: Count = 0
+    # Delete in 0.8.0: only a daemon of 0.6.0 reads it, to choose the defaults of its settings.
     version: Name = "0.1.0"
     replacements: Count = 0
     reading: Name = FIRST_READING

@@ -10,7 +10,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange, RolloutState
 
 HANDOFF_SETTING = "handoff through the relay"
-"""A derived setting of `kind: relay` and of its prefill and decode groups. Stored digests have this text."""
+"""A derived setting of `kind: relay` and of its prefill and decode groups."""
 
 
 class StatePlace(Enum):

@@ -402,7 +402,6 @@ class NodeView:
     """Why a drill keeps etcd stopped. Not saved, since the drill starts etcd again."""
     # NodeState.begin_shutdown
     shutting_down: bool = False
-    # GroupCoordinator, and `restore_node`
     # `start_address_checks`
     may_use_address: bool = True
     """False after a start without running components, until no other machine is found with this node's address."""

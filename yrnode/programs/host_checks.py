@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
+from yrnode.model.blockers import PROTECTIVE
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight import (
     accounts,
@@ -113,17 +114,23 @@ def evaluate_start(
     specs: Sequence[ComponentSpec],
     optional: Collection[str] = (),
     has_served: Callable[[str], bool] = lambda _: False,
+    *,
+    only_protective: bool = False,
 ) -> tuple[list[str], list[str]]:
     """Return the reasons for `yrnode run` not to start, and the warnings, blockers first.
 
     `optional`: the components without which the node starts. `has_served`: as in `PreflightContext`.
+    `only_protective`: a blocker is only a warning, unless it protects data or security.
     """
     context = PreflightContext(host, specs, directories.is_node_running(host), has_served=has_served)
     found = run_start_checks(context)
 
     def list_reasons() -> list[str]:
         # Running components must be adopted, whatever is wrong with the host by now.
-        return [f.line for f in found if f.blocks_start and f.component not in optional and not context.node_running]
+        if context.node_running:
+            return []
+        blockers = (f for f in found if f.blocks_start and f.component not in optional)
+        return [f.line for f in blockers if f.name in PROTECTIVE or not only_protective]
 
     if reasons := list_reasons():
         return reasons, []

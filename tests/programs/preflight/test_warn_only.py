@@ -84,6 +84,17 @@ def test_reduced_directories_do_not_hide_foreign_data_of_etcd(tmp_path: Path) ->
     assert "was not made by yrnode" in reason
 
 
+def test_a_start_for_deploy_is_refused_only_to_protect_data(tmp_path: Path) -> None:
+    context = create_context(tmp_path, PLAIN.replace("model: m", "model: /no/model"))
+    assert evaluate_start(context.host, context.specs)[0] != []
+    reasons, warnings = evaluate_start(context.host, context.specs, only_protective=True)
+    assert reasons == []
+    assert any("/no/model" in line for line in warnings)
+    write_files(tmp_path, {"state/etcd/member/wal": ""})
+    (reason,), _ = evaluate_start(context.host, context.specs, only_protective=True)
+    assert "was not made by yrnode" in reason
+
+
 @pytest.mark.long
 def test_it_allows_the_rollout_of_flags_that_vllm_rejects() -> None:
     with yrnode(node_file(1), ready=True) as node:

@@ -101,9 +101,6 @@ def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
         tool = command.split()[0]
         heading = "" if tool == npus.TOOL else f"--- {command}\n"
         texts[f"host/{tool}"] = f"{texts.get(f'host/{tool}', '')}{heading}{result.output}{result.error}\n"
-    if (table := driver.results.get(f"{npus.TOOL} info")) and not table.error:
-        # Its name in the archives of 0.4.0.
-        texts["host/npu-smi-outside-container"] = table.output
     return {name: text.encode for name, text in texts.items() if text}
 
 

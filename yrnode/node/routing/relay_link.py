@@ -87,6 +87,7 @@ class RelayLink:
 
         A missing key is no error, because a relay that has not restarted through several upgrades still serves.
         """
+        # Delete in 0.8.0: the defaults for missing keys of a report, also in relay_health.py and client_traffic.py.
         state = self.state
         # An error in what only describes the traffic must not fail the relay's check.
         with state.catch("request records"):

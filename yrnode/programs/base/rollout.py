@@ -18,7 +18,7 @@ Settings = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class TargetSettings:
-    """The settings that determine the processes of a target. Their digest is stored, so it must never change."""
+    """The settings that determine the processes of a target. A rollout is pending while their digest differs."""
 
     target: RolloutTarget
     values: Settings

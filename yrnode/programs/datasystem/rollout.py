@@ -6,7 +6,6 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
 from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.lifecycle import Tier
-from yrnode.model.revision import Effect
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.programs.base.rollout import RolloutRules, TargetSettings
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
@@ -20,8 +19,7 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
         state_place=StatePlace.GROUP_RECORD,
     )
     values = {
-        # Stored digests have the fixed keys too.
-        "datasystem": dump_for_digest(cluster.datasystem, keep=Effect.CLUSTER_STOP),
+        "datasystem": dump_for_digest(cluster.datasystem),
         "bin.dscli": cluster.bin.dscli,
         "nodes": {node: {"address": cluster.nodes[node].address} for node in nodes},
         "users of the workers' sockets": sorted({group.user for group in cluster.groups.values() if group.user}),

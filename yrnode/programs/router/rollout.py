@@ -48,13 +48,13 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
         # Only the daemon reads the files, so other names need no restart.
         own["relay"] = {**own["relay"], "tls": True}
     if router.hands_off:
-        # A relay that an earlier version has started for replicas cannot call both stages.
+        # Delete in 0.8.0: a relay that a release before 0.5.0 has started cannot call both stages.
         own[HANDOFF_SETTING] = True
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
         return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own})
     if router.guard:
-        # A relay that an earlier version has started cannot guard the entry, so it has to restart.
+        # Delete in 0.8.0: a relay that a release before 0.4.0 has started cannot guard the entry.
         own["guard"] = True
     target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
     return replace(settings, target=target, parts={RELAY_DIGEST: own})
@@ -119,10 +119,7 @@ def _list_backends(cluster: Cluster) -> list[str]:
 
 
 def _select_gateway(cluster: Cluster, router: Router) -> Settings:
-    """Return the setting for several models behind vllm-router.
-
-    It changes the router's flags. The key is absent otherwise, so that stored digests stay valid.
-    """
+    """Return the setting for several models behind vllm-router, which changes the router's flags."""
     is_needed = build_router_layout(cluster).models and not router.prefill
     return {"several models behind the router": True} if is_needed else {}
 

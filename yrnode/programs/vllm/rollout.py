@@ -48,8 +48,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         f"first HCCL port of {name}": hccl.get_derived_base(cluster, name),
     }
     for key, service in layout.list_group_services(cluster, name).items():
-        # Stored digests have these two keys.
-        settings[f"services.{key}"] = dump_for_digest(service) | {"needed_by": [], "part_of": name}
+        settings[f"services.{key}"] = dump_for_digest(service)
     if layout.resumes_streams(cluster, name):
         settings["router.relay"] = True
     if layout.hands_off(cluster, name):
