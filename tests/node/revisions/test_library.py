@@ -82,7 +82,8 @@ def test_the_wait_for_the_first_start_of_etcd_is_no_outage(tmp_path: Path, node:
 async def test_the_history_compares_no_revision_with_a_replaced_one(tmp_path: Path) -> None:
     library = open_library(tmp_path, "a", write_text(tmp_path))
     library.files.save_text(Revision(1, write_text(tmp_path, spares=[])))
-    library.files.save_text(Revision(2, write_text(tmp_path, restarts={"max_delay": "7s"}), reading=RELAY_READING))
+    edited = write_text(tmp_path, restarts={"max_delay": "7s"})
+    library.files.save_text(Revision(2, edited, reading=RELAY_READING, guards_entry=True))
     sync = SimpleNamespace(library=library, trusts_etcd=False)
     replaced, first, second = await describe_revisions(sync, HistoryRequest())
     assert first["id"] == library.current.revision.id

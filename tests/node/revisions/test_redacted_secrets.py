@@ -197,6 +197,8 @@ def test_a_node_that_runs_such_a_file_starts_and_can_get_the_real_secret(tmp_pat
     library = open_library(tmp_path, "a", show(text))
     assert library.current.cluster.env["VLLM_API_KEY"] == "***"
 
+    # The stored router has no relay, so its entry is open.
+    text = write_text(place_in(tmp_path), {KEY: SECRET, "router.guard": True})
     file.write_text(text)
     assert call_yrnode("apply", "--local", "--yes", "--config", file, "--node", "a").returncode == 0
     assert open_library(tmp_path, "a", text).current.cluster.env["VLLM_API_KEY"] == SECRET

@@ -168,7 +168,8 @@ def test_a_changed_command_of_env_from_is_shown_without_its_secret(name: str, co
         ({"env.A": "1"}, PAIR, "blue green"),
         ({"groups.blue.ranks": {"a": 1, "c": 1}, "groups.green.ranks": {"b": 1}}, {}, "blue green"),
         ({"groups.blue.args.kv-cache-dtype": "fp8"}, {}, "blue green cache"),
-        ({"groups.blue.model": "n"}, {"groups.green.kv_connector": None}, "blue cache"),
+        ({"groups.blue.model": "other/m"}, {"groups.green.kv_connector": None}, "blue cache"),
+        ({"groups.blue.model": "n"}, {"groups.green.kv_connector": None}, "blue"),
         ({"groups.blue.model": "n"}, {"groups.blue.kv_connector": None}, "blue"),
     ],
 )
@@ -352,7 +353,7 @@ def test_a_router_that_waits_for_its_ranks_does_not_count_as_starting() -> None:
 
 
 def test_a_start_with_the_model_of_the_serving_groups_keeps_the_cache() -> None:
-    node = TwoRevisions({"groups.blue.model": "n", "groups.green.model": "n"})
+    node = TwoRevisions({"groups.blue.model": "other/m", "groups.green.model": "other/m"})
     apply_request(node.state, "stop", "blue", OPERATOR)
     with pytest.raises(RequestRejected, match="green must restart too"):
         apply_request(node.state, "start", "blue", OPERATOR)
