@@ -11,6 +11,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME
 from yrnode.config.layout import LOOPBACK
@@ -50,7 +51,7 @@ def sign_authority(ca_key: PrivateKey) -> bytes:
 def sign_node(key: PrivateKey, addresses: Sequence[str], ca_key: PrivateKey) -> bytes:
     names = [x509.DNSName(CERTIFICATE_DNS_NAME), *(x509.IPAddress(ip_address(a)) for a in (LOOPBACK, *addresses))]
     # The gateway connects to etcd as a client, with the certificate of the server.
-    purposes = [x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH]
+    purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
         x509.CertificateBuilder()
         .subject_name(_NODE)
