@@ -19,7 +19,7 @@ groups:
   serve:
     ranks: {n0: 1}
     tensor_parallel: 16               # NPUs of one rank: all NPUs of the machine
-    port: 1025                        # HTTP port for requests
+    port: 1025                        # the rank's HTTP port; with a router, clients use router.port instead
     model: /home/models/GLM-5-w4a8    # change: directory of the weights
     args:                             # flags of `vllm serve`, without the dashes
       served-model-name: glm-5        # model name that clients send in requests

@@ -20,7 +20,7 @@ def list_product_tables():
     status = {"at": "2026-01-01T00:00:00+00:00", "node": NODE, "config": {}, "groups": {}, "cluster_groups": {}}
     with_group = {**status, "cluster_groups": {GROUP: {}}, "nodes": {NODE: node}, "peers": {}}
     tables = (
-        *status_tables.list_traffic_tables({"endpoints": [], "groups": {}, "missing_nodes": {}}),
+        *status_tables.list_traffic_tables({"endpoints": [], "groups": {}, "missing_nodes": {}, "clients": None}),
         status_tables.build_group_table(status),
         status_tables.build_router_table(status),
         status_tables.build_node_table(with_group, [NODE]),

@@ -54,7 +54,6 @@ def test_an_outdated_page_is_detected() -> None:
 
 
 WITHOUT_CONDITION = {
-    Reason.SERVICE_FAILED,
     Reason.NOT_ANSWERING,
     Reason.ASLEEP,
     Reason.WRONG_ANSWERS,
