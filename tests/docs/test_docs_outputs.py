@@ -17,10 +17,13 @@ _HEADING = re.compile(r"[A-Z][A-Z/_ -]{3,}\w*(  +[A-Z][\w/ -]*)+(  +\.\.\.)?")
 def list_product_tables():
     """Return the titles of each table that a page may show. A page with another table needs its titles here."""
     node = {"state": "ready", "phases": {GROUP: "ready"}, "problems": []}
-    status = {"at": "2026-01-01T00:00:00+00:00", "node": NODE, "config": {}, "groups": {}, "cluster_groups": {}}
+    status = {"at": "2026-01-01T00:00:00+00:00", "node": NODE, "groups": {}, "cluster_groups": {}}
+    status |= {"routers": {}, "router_address": None, "config": {"spares": {"nodes": {}}}}
     with_group = {**status, "cluster_groups": {GROUP: {}}, "nodes": {NODE: node}, "peers": {}}
     tables = (
-        *status_tables.list_traffic_tables({"endpoints": [], "groups": {}, "missing_nodes": {}, "clients": None}),
+        *status_tables.list_traffic_tables(
+            {"endpoints": [], "groups": {}, "missing_nodes": {}, "clients": None, "relays": {}}
+        ),
         status_tables.build_group_table(status),
         status_tables.build_router_table(status),
         status_tables.build_node_table(with_group, [NODE]),
