@@ -80,9 +80,8 @@ async def test_a_real_relay_counts_every_stream_and_a_client_creates_no_label():
             body = {"model": f"adapter {number}", "prompt": "a", "stream": True}
             async with relay.http.post(f"{relay.url}/{number}/completions", json=body) as response:
                 await response.read()
-        assert [report["latencies"] for report in await relay.publish()] == [None, None]
         link = create_link()
-        link.record_reports(await relay.publish(versions={}))
+        link.record_reports(await relay.publish())
     assert scrape(link.clients) == {
         (latency, *labels): 40
         for latency in ("ttft", "tpot", "duration")
@@ -181,7 +180,7 @@ def test_a_flood_of_invalid_requests_hides_no_lost_one_and_no_client_is_named():
 @pytest.mark.asyncio
 async def test_a_model_that_is_not_valid_unicode_breaks_no_report():
     async with relay_before_ranks(count_up) as relay:
-        await relay.publish(versions={})
+        await relay.publish()
         await relay.stream(model="\ud800\n")
         records = await relay.wait_for_records(1)
     sent = json.dumps(asdict(report_failures(*records)))

@@ -55,7 +55,7 @@ async def test_a_component_has_its_own_session_directory_and_environment(process
     own = {
         "PATH",
         "PYTHON",
-        *(f"YRNODE_{x}" for x in ("INSTANCE", "STATE_DIR", "TOKEN", "HOME", "GENERATION", "LIFE")),
+        *(f"YRNODE_{x}" for x in ("INSTANCE", "STATE_DIR", "TOKEN")),
     }
     assert names - {"PWD", "OLDPWD", "SHLVL", "_"} == own, "nothing is inherited"
     assert [m.pid for m in instance.list_processes()] == [pid]

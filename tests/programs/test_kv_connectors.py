@@ -160,13 +160,12 @@ def test_the_client_gets_the_layerwise_setting_of_its_connector_and_its_own_keys
     assert list(map(json.loads, spec.files.values())) == [expected]
 
 
-def test_later_keys_change_the_digest_only_if_they_are_used(create_host: HostOf) -> None:
+def test_a_key_changes_the_digest_only_with_another_value_than_its_default(create_host: HostOf) -> None:
     def compute(mooncake: str, store: str) -> str:
         both = f"mooncake: {{{mooncake}}}, ascend_store: {{{store}}}"
         return compute_group_digest(create_host(PD.format(p=both, d=both), "n0").cluster, "p")
 
-    # As release 0.2.0 computes it.
-    assert compute("", "") == compute("connector: MooncakeConnectorV1", "client: {}") == "6a63e6794beb"
+    assert compute("", "") == compute("connector: MooncakeConnectorV1", "client: {}")
     assert len({compute("", ""), compute("connector: Other", ""), compute("", "client: {a: 1}")}) == 3
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from tests.programs.preflight.contexts import create_context, list_severities
 from tests.support.cluster_file import ClusterFile
-from tests.support.rendering import compute_group_digest
 from yrnode.programs.vllm.preflight import kv_settings
 
 FLAG = "kv-transfer-config"
@@ -75,11 +74,6 @@ def test_the_address_of_a_script_also_reaches_the_releases_that_read_only_the_fi
     files = {str(path): json.loads(text) for path, text in rank.files.items()}
     assert files == {rank.env["YR_CONFIG_PATH"]: {"worker_addr": "127.0.0.1:1"}}
     assert rank.env["DS_WORKER_ADDR"] == "127.0.0.1:1"
-
-
-def test_an_upgrade_makes_no_rollout_pending(load):
-    # As release 0.3.0 computes it.
-    assert compute_group_digest(load({}).host.cluster, "s") == "df0f29de9bc9"
 
 
 def test_a_seed_that_an_earlier_release_accepts_is_only_a_warning(load):

@@ -55,12 +55,6 @@ def describe_character(char: str) -> str:
     return f"{name} (U+{ord(char):04X}); {'write an ordinary space' if category == 'Zs' else advice}"
 
 
-def has_look_alikes(text: str) -> bool:
-    """Whether a line has an invisible or look-alike character outside of a comment, even as a part of a name."""
-    lines = text.removeprefix("\ufeff").replace("\r\n", "\n").split("\n")
-    return any(find_misleading_character(_QUOTED_OR_COMMENT.sub(r"\1", line)) for line in lines)
-
-
 def reject_misleading_characters(text: str, file: str, *, only_invisible: bool = False) -> None:
     """Raise UsageError for the lines of a YAML file or shell script that have one outside of a comment."""
     problems = []

@@ -35,12 +35,6 @@ def get_derived_base(cluster: Cluster, name: str) -> int | None:
     return _assign_bases(cluster).get(name)
 
 
-def reuses_ranges(cluster: Cluster) -> bool:
-    """Return whether groups on different nodes have the same derived range."""
-    bases = _assign_bases(cluster).values()
-    return len(set(bases)) < len(bases)
-
-
 @derive_once
 def _assign_bases(cluster: Cluster) -> dict[str, int]:
     """Return the first HCCL port of each group that shares a node.

@@ -70,24 +70,6 @@ def find_misplaced_policies(cluster: Cluster) -> Iterator[KeyProblem]:
                 yield path, f"vLLM does not read it there; move it to groups.{name}.kv_connector.extra"
 
 
-def has_mixed_roles(group: Group) -> bool:
-    """Whether a connector inside a MultiConnector has another role than the whole. The group must be valid."""
-    own = [f"kv_{group.role}"] if "role" in group.model_fields_set else []
-    values = (args.get(KV_TRANSFER_KEY) or {} for _, args in list_arg_tables((), group))
-    configs = (json.loads(value) if isinstance(value, str) else value for value in values)
-    return any(len({*own, *_list_roles(config)}) > 1 for config in configs)
-
-
-def _list_roles(config: object) -> Iterator[str]:
-    if isinstance(config, dict):
-        if "kv_role" in config:
-            yield str(config["kv_role"])
-        extra = config.get("kv_connector_extra_config")
-        connectors = extra.get("connectors") if isinstance(extra, dict) else None
-        for connector in connectors if isinstance(connectors, list) else ():
-            yield from _list_roles(connector)
-
-
 def _check_top_keys(name: str, connectors: KvConnector) -> Iterator[KeyProblem]:
     """Yield the problems of `extra`, which adds keys to the JSON, but replaces none that yrnode writes."""
     path = ("groups", name, "kv_connector", "extra")

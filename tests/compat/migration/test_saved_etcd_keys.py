@@ -57,7 +57,7 @@ async def read_values(store, keys):
 
 async def read_state(store, keys):
     events = [KeyEvent(kv.key, kv.mod_revision, kv) for kv in (await store.list(keys.root)).items]
-    return apply_events(ClusterState(), events, keys, KnownNames(targets=frozenset({"serve", "spare"})))
+    return apply_events(ClusterState(), events, keys, KnownNames(targets=frozenset({"serve", "spare", "router"})))
 
 
 @pytest.mark.parametrize("values", SAVED.values(), ids=SAVED)

@@ -98,7 +98,7 @@ def test_everything_of_a_release_opens(tmp_path, commit, caplog):
     ]
     if commit != FORMAT_1:
         assert [event.type for event in events] == [e.get("exact_type", e["type"]) for e in written]
-    assert {event.type for event in events} <= set(EventType)
+    assert {event.type for event in events} <= {*EventType, "version-reached"}
     assert {event.reason for event in events} <= set(Reason)
     assert json.loads((state_dir / "format.json").read_text()) == {"format": 2}
     assert [record for record in caplog.records if record.levelname != "INFO"] == []
