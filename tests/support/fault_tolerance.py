@@ -86,7 +86,7 @@ class TolerantCluster(RunningCluster):
 
         running = [node for node in self.nodes.values() if node.process and node.process.poll() is None]
         self.wait(f"ranks {ranks} of generation {generation}", lambda: all(map(agrees, running)), 80)
-        self.wait(f"ranks {ranks} in the router", lambda: list_proxy_servers(self.router) == servers)
+        self.wait(f"ranks {ranks} in the router", lambda: list_proxy_servers(self["n0"]) == servers)
         for url in (*(self.urls[rank] for rank in ranks), self.router):
             assert ask(url, 30)["choices"][0]["finish_reason"] == "length"
 

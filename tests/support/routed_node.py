@@ -10,6 +10,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode, manage, open_url
 from tests.support.waiting import scale
@@ -56,8 +58,10 @@ def two_replicas(**router: Any) -> ClusterFile:
     return routed_file({"blue": group, "green": group}, {"groups": ["blue", "green"], **router})
 
 
-def list_proxy_servers(url: str) -> set[str]:
-    """The servers that the proxy itself lists."""
+def list_proxy_servers(node: RunningNode) -> set[str]:
+    """The servers that the node's proxy lists at its own port, because the relay refuses that request."""
+    argv = psutil.Process(node.pids()["router"]).cmdline()
+    url = f"http://{argv[argv.index('--host') + 1]}:{argv[argv.index('--port') + 1]}"
     data = json.dumps({"type": "prefill", "instances": []}).encode()
     headers = {"Content-Type": "application/json"}
     with open_url(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=scale(30)) as answer:
@@ -75,7 +79,7 @@ class Node(RunningNode):
         return {m["rank"]: m["state"] for m in (self.status().get("router") or {}).get("backends", ())}
 
     def listed(self) -> set[str]:
-        return list_proxy_servers(self.router)
+        return list_proxy_servers(self)
 
     def url(self, rank: str) -> str:
         members = self.status()["router"]["backends"]

@@ -121,7 +121,7 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
         nodes.wait("a single router", lambda: list(nodes.pids("router")) == [f"n{node} router"])
         nodes.wait_routed(*groups, node=f"n{node}")
         servers = {url.removeprefix("http://") for url in nodes.list_backends(f"n{node}").values()}
-        nodes.wait(f"only {servers}", lambda: list_proxy_servers(nodes.get_router_url(node)) == servers)
+        nodes.wait(f"only {servers}", lambda: list_proxy_servers(nodes[f"n{node}"]) == servers)
         assert ask(nodes.get_router_url(node), 30)["usage"]["completion_tokens"]
         return nodes[f"n{node}"].pids()["router"]
 
