@@ -78,6 +78,7 @@ SCENARIOS = {
     ),
     "tutorials/trial.md": ("deploy/test_trial.py",),
     "security": (
+        f"ascend/test_rank_port.py::test_it_serves_nothing_without_the_key[{NEWEST}]",
         "node/test_accounts.py",
         "node/test_local_attacker.py",
         "node/test_secrets.py",

@@ -19,6 +19,8 @@ from tests.support.pages import ROOT
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, routed_file, running, split
 from tests.support.waiting import scale
+from yrnode.config.layout import get_inner_router_url
+from yrnode.config.load import load_cluster
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 LATEST_ROUTER = ROOT / ".versions/vllm-router-0.2.0/bin/vllm-router"
@@ -36,10 +38,15 @@ def program(request):
     return Path(ROUTER) if request.param == "pinned" else LATEST_ROUTER
 
 
+def get_own_url(node: Node) -> str:
+    """The URL of vllm-router itself, because the relay lets no client administer it."""
+    return get_inner_router_url(load_cluster(node.config), node.name)
+
+
 def get_roles(node: Node, key: str = "") -> dict[str, str]:
     """The roles of the router's backends, by URL."""
     headers = {"Authorization": f"Bearer {key}"} if key else {}
-    with _OPEN(urllib.request.Request(f"{node.router}/workers", None, headers), timeout=scale(5)) as answer:
+    with _OPEN(urllib.request.Request(f"{get_own_url(node)}/workers", None, headers), timeout=scale(5)) as answer:
         return {w["url"]: w["worker_type"] for w in json.load(answer)["workers"]}
 
 
@@ -86,6 +93,23 @@ def test_the_router_gets_prefill_and_decode_ranks_with_their_roles(program) -> N
         node.wait_members(p="in", d="in")
         assert get_roles(node) == roles
         assert ask(node.router, 20)["usage"]["completion_tokens"] == 4
+
+
+def test_a_foreign_backend_is_refused_by_an_open_relay_and_removed_from_the_router(program) -> None:
+    keyed = {"env": {"VLLM_API_KEY": "key-of-the-rank"}}
+    file = routed_file({"a": keyed}, {"kind": "vllm-router", "groups": ["a"], "guard": False})
+    with running(file.changed({"bin.vllm_router": program})) as node:
+        node.wait_members(a="in")
+        own = get_roles(node)
+        # The router takes only a server that responds, so this is the rank under another name.
+        alias = f"http://{node.url('rank/a/0').replace(':', ':0')}"
+        with pytest.raises(urllib.error.HTTPError, match="403"):
+            _OPEN(f"{node.router}/add_worker?url={alias}", b"", timeout=scale(20))
+        _OPEN(f"{get_own_url(node)}/add_worker?url={alias}", b"", timeout=scale(20)).close()
+        node.wait("the problem", lambda: "foreign-backend" in [each["kind"] for each in node.status()["problems"]])
+        node.wait("its removal", lambda: get_roles(node) == own)
+        assert node.status()["router"]["unknown_backends"] == [alias]
+        assert ask(node.router, 20, key="key-of-the-rank")["usage"]["completion_tokens"] == 4
 
 
 KEY = "key-of-the-router"
@@ -141,7 +165,9 @@ def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_u
     with running(routed_file(groups, router).changed({"bin.vllm_router": command})) as node:
 
         def list_workers(key=KEY):
-            request = urllib.request.Request(f"{node.router}/list_workers", None, {"Authorization": f"Bearer {key}"})
+            request = urllib.request.Request(
+                f"{get_own_url(node)}/list_workers", None, {"Authorization": f"Bearer {key}"}
+            )
             with _OPEN(request, timeout=scale(5)) as answer:
                 return sorted(json.load(answer)["urls"])
 

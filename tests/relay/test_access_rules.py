@@ -262,10 +262,10 @@ def test_check_warns_of_a_key_that_does_not_protect(edits, text):
     assert text in warning
 
 
-async def test_a_foreign_backend_is_a_problem_while_the_router_has_it():
+async def test_a_foreign_backend_is_a_problem_while_the_status_lists_it():
     state = TwoRevisions({}).state
     for urls in (("http://10.9.9.9:1",), ()):
         state.router = RouterStatus("vllm-router", "", {}, urls)
         await run_detectors(state, Mock())
         messages = [found.cause.message for found in state.problems.get("foreign backends", {}).values()]
-        assert messages == [f"has a backend that yrnode has not added: {url}" for url in urls]
+        assert messages == [f"has had a backend that yrnode has not added: {url}" for url in urls]

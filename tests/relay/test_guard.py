@@ -171,10 +171,20 @@ async def test_only_a_node_administers_the_router(entry):
     assert await entry.send("/remove_worker", {NODE_HEADER: "later"}) == 200
 
 
-async def test_an_open_entry_refuses_nothing_and_adds_no_key(entry):
+async def test_an_open_entry_requires_no_key_and_adds_none(entry):
     await entry.publish(is_guarded=False)
-    assert [await entry.send(path) for path in ("/add_worker", "/invocations", CHAT)] == [200] * 3
+    assert [await entry.send(path) for path in ("/flush_cache", "/invocations", CHAT)] == [200] * 3
     assert {key for _, key in entry.list_keys()} == {None}
+
+
+@pytest.mark.parametrize(
+    "path", ["/add_worker", "/%61dd_worker", "//Workers/", "/instances/add", "/v1/../add_worker", "/add_worker;a"]
+)
+async def test_an_open_entry_lets_only_nodes_administer_the_router(entry, path):
+    await entry.publish(is_guarded=False)
+    assert [await entry.send(path), await entry.send(path, bearer("old"))] == [403, 403]
+    assert entry.received == []
+    assert await entry.send("/add_worker", {NODE_HEADER: "node-secret"}) == 200
 
 
 async def test_a_key_opens_only_its_own_groups(entry):

@@ -106,6 +106,7 @@ def test_the_entry_of_an_upgraded_cluster_stays_open_until_the_file_closes_it(tm
 
         # The proxy takes only a server that answers, so this is one of the ranks under another name.
         alias = node.url("rank/blue/0").replace(":", ":0")
+        # The relay of the last release still runs, and admits this.
         assert post(url, "/instances/add", {"type": "decode", "instances": [alias]}) == 200
         node.wait("the problem", lambda: "foreign-backend" in [p["kind"] for p in node.status()["problems"]])
 

@@ -27,9 +27,7 @@ RELAY_IS_REQUIRED = (
     "the relay cannot be off, because a router alone can give wrong responses with status 200, "
     "and lets any client add a backend; remove it"
 )
-OPEN_ENTRY = (
-    "the endpoint is not authenticated: any client can use all router paths, including those that add a backend"
-)
+OPEN_ENTRY = "the endpoint is not authenticated: the requests of any client reach the router"
 CLOSING = "set router.guard to true, and roll it out"
 _PROXY_KEYS = ("script", "args", "env", "health")
 """The keys that the sample proxy has, and the relay lacks."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -12,6 +13,8 @@ import socket
 import ssl
 import uuid
 from collections.abc import Callable
+from importlib import import_module
+from types import ModuleType
 
 from aiohttp import web
 from prometheus_client import Counter
@@ -100,8 +103,9 @@ class VllmApiServer:
 
     @web.middleware
     async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Check the API key below /v1, return errors in vLLM's format, and write the access log."""
-        is_protected = request.path.removeprefix(self._options.root_path).startswith("/v1") and self._credentials
+        """Check the API key, return errors in vLLM's format, and write the access log."""
+        path = request.path.removeprefix(self._options.root_path)
+        is_protected = self._credentials and _needs_key(request.method, path)
         if self._frontend.is_dead and self._frontend.has_faulted:
             await self._ended.wait()
         response: web.StreamResponse
@@ -275,3 +279,16 @@ def _find_instruction_problem(body: Message) -> str | None:
     if RELEASE >= (0, 35) and not isinstance(params.get("abort", False), bool):
         return "'abort' must be a boolean."
     return None
+
+
+@functools.cache
+def _load_key_gate() -> ModuleType | None:
+    with contextlib.suppress(ImportError):
+        return import_module(f"{RESUMPTION}.key_gate")
+    return None
+
+
+def _needs_key(method: str, path: str) -> bool:
+    """Apply the rule of yrnode's plug-in if the rank has it, and otherwise that of vLLM."""
+    gate = _load_key_gate()
+    return not gate.is_open(method, path) if gate else path.startswith("/v1")

@@ -221,7 +221,7 @@ class RouterJson(TypedDict):
     url: Annotated[str, Doc("the address of the router")]
     backends: Annotated[list[BackendJson], Doc("the ranks behind the router")]
     unknown_backends: Annotated[
-        list[str], Doc("backends that the router lists, but that are not in the cluster file")
+        list[str], Doc("backends that the router has listed since its start, but that are not in the cluster file")
     ]
     error: Annotated[str, Doc("why the router's backends cannot be read or changed")]
 

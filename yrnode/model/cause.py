@@ -92,7 +92,7 @@ class Reason(OpenEnum):
     ROUTER_BUSY = "router-busy"  # the sample proxy takes no rank back while it counts unfinished requests
     OVERLOAD = "overload"  # the ranks have no room, or a relay has reached a limit of its own
     DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
-    FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
+    FOREIGN_BACKEND = "foreign-backend"  # the router has had a backend that yrnode has not added
     NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
     RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
     NO_BREAKER = "no-breaker"  # a rank uses the external cache without the circuit breaker that it should have

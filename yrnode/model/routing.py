@@ -70,8 +70,9 @@ class BackendStatus:
 class RouterStatus:
     """The router, as reported on its own node.
 
-    `backends`: by URL. `unknown_backends`: what it lists beyond those of the cluster file. `error`: why its backends
-    cannot be read or changed, or empty. `changed_at`: when the serving backends last changed, in monotonic seconds.
+    `backends`: by URL. `unknown_backends`: what it has listed beyond those of the cluster file. `error`: why its
+    backends cannot be read or changed, or empty. `changed_at`: when the serving backends last changed, in monotonic
+    seconds.
     """
 
     kind: str

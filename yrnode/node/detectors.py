@@ -58,8 +58,9 @@ def detect_foreign_backends(snapshot: Snapshot) -> FoundProblems:
     """Report the router's backends that yrnode has not added, as one problem because their number has no limit."""
     if snapshot.router is None or not snapshot.router.unknown_backends:
         return {}
-    message = f"has a backend that yrnode has not added: {', '.join(snapshot.router.unknown_backends)}"
-    return {ROUTER: Cause(Reason.FOREIGN_BACKEND, message, "it gets the prompts and keys of clients", ROUTER)}
+    message = f"has had a backend that yrnode has not added: {', '.join(snapshot.router.unknown_backends)}"
+    detail = "yrnode removes it, but it may have got prompts and API keys"
+    return {ROUTER: Cause(Reason.FOREIGN_BACKEND, message, detail, ROUTER)}
 
 
 def detect_bare_router(snapshot: Snapshot) -> FoundProblems:

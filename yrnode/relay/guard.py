@@ -12,11 +12,12 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.protocol.gateways import TrustedGateways, is_local_address
 from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
-from yrnode.relay.protocol.paths import PathKind, classify_path
+from yrnode.relay.protocol.paths import PathKind, classify_path, may_administer
 from yrnode.relay.request_trace import get_trace
 
 RULES_TIMEOUT_S = 10.0
 """How long a request waits at a new relay for the daemon to send the first access rules."""
+_ONLY_NODES = "only the nodes of the cluster may administer the router"
 
 
 class EntryGuard:
@@ -47,6 +48,8 @@ class EntryGuard:
         self._identify_client(request, keys)
         groups = self._ring.find_groups(keys)
         if rules is None or not rules["is_guarded"]:
+            if rules and may_administer(request.rel_url.raw_path) and not self._has_node_secret(request):
+                raise RelayError(403, "path_closed", _ONLY_NODES)
             return Access(self._ring, keys, groups)
         kind = classify_path(request.rel_url.raw_path, rules["health_path"], rules["further_paths"])
         if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._has_node_secret(request)):
@@ -55,7 +58,7 @@ class EntryGuard:
             problem = "the API key is wrong" if keys else "the request has no API key"
             raise RelayError(401, "invalid_api_key", f"{problem}; send it as Authorization: Bearer KEY, or x-api-key")
         if kind is PathKind.ADMINISTRATION:
-            raise RelayError(403, "path_closed", "only the nodes of the cluster may administer the router")
+            raise RelayError(403, "path_closed", _ONLY_NODES)
         if kind is PathKind.CLOSED:
             raise RelayError(403, "path_closed", "this path is not allowed; correct it, or add it to router.paths")
         return Access(self._ring, keys, groups, is_restricted=True)

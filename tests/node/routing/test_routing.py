@@ -171,12 +171,35 @@ async def test_the_first_reason_explains_a_removal(serving_lab: RoutingNode) -> 
     assert "is about to stop" in lab.get_last_message()
 
 
-async def test_an_unknown_backend_is_shown_and_not_removed(lab: RoutingNode) -> None:
+async def test_a_foreign_backend_is_removed_each_time_and_shown_until_the_router_restarts(lab: RoutingNode) -> None:
+    foreign = "http://10.9.9.9:1"
     lab.start_router("i1")
-    lab.router.backends = {"http://10.9.9.9:1"}
-    assert await lab.reconcile(p=PRESENT, d=ABSENT) == "+p"
+    for _ in range(2):
+        lab.router.backends.add(foreign)
+        await lab.reconcile(p=PRESENT, d=ABSENT)
+        assert await lab.reconcile() == ""
+        assert lab.router.backends == {P}
+        assert lab.status.unknown_backends == (foreign,)
+    lab.start_router("i2")
     await lab.reconcile()
-    assert lab.status.unknown_backends == ("http://10.9.9.9:1",)
+    assert lab.status.unknown_backends == ()
+
+
+async def test_many_foreign_backends_are_all_removed(serving_lab: RoutingNode) -> None:
+    own = set(serving_lab.router.backends)
+    serving_lab.router.backends |= {f"http://10.9.9.9:{port}" for port in range(1, 51)}
+    for _ in range(3):
+        await serving_lab.reconcile()
+    assert serving_lab.router.backends == own
+    assert len(serving_lab.status.unknown_backends) == router_reconciler.MAX_FOREIGN_BACKENDS
+
+
+async def test_a_backend_of_a_forgotten_revision_is_not_foreign_while_it_drains(serving_lab: RoutingNode) -> None:
+    serving_lab.router.keeps_removed = True
+    assert await serving_lab.reconcile(d=ABSENT) == "-d"
+    serving_lab.access.backends = [backend for backend in serving_lab.access.backends if backend.url != D]
+    assert await serving_lab.reconcile() == ""
+    assert serving_lab.status.unknown_backends == ()
 
 
 async def test_a_backend_that_its_own_node_has_removed_is_added_again_only_later(

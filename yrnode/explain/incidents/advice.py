@@ -573,11 +573,11 @@ ADVICE = {
     ),
     Reason.FOREIGN_BACKEND: _act(
         "未知的后端",
-        "unless you have added it, restart the router on {node}, enable router.guard, and rotate the API key",
-        "需要处理：如果不是您添加的，请重启 {node} 上的路由、启用入口防护并更换 API 密钥。",
+        "unless you have added it, rotate the API key; a restart of the router on {node} ends this problem",
+        "需要处理：如果不是您添加的，请更换 API 密钥。重启 {node} 上的路由后，此问题即消除。",
         RunbookSection("The router has a foreign backend", "路由中有未知的后端"),
         "yrnode restart router",
-        condition="the router has "
+        condition="the router has had "
         "[a backend that yrnode did not add](../runbook.md#the-router-has-a-foreign-backend)",
     ),
     # Delete in 0.8.0.

@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any
 
-from yrnode.injected.middleware import asgi, marks, switch
+from yrnode.injected.middleware import asgi, key_gate, marks, switch
 from yrnode.injected.middleware.asgi import Application, Message, Receive, Send
 from yrnode.injected.middleware.client_errors import describe_client_error
 from yrnode.injected.middleware.exchange_layer import ExchangeLayer
@@ -19,14 +19,25 @@ from yrnode.injected.middleware.replay import CURRENT, Replay, hook_engine
 from yrnode.injected.middleware.vllm_engine import CURRENT_EXCHANGE
 
 
-class Resumption(ExchangeLayer):
+class Resumption:
     """The class that `--middleware` names: the exchange layer around the replay layer.
 
     Only the replay layer can be switched off.
     """
 
     def __init__(self, app: Application) -> None:
-        super().__init__(_ReplayLayer(app))
+        self._app = app
+        self._layers = ExchangeLayer(_ReplayLayer(app))
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if key_gate.admits(scope):
+            await self._layers(scope, receive, send)
+            return
+        # vLLM checks the key only further inside. Until then, the layers would read the body, and query a peer that
+        # the request names. The context may be that of the connection's previous request.
+        CURRENT.set(None)
+        CURRENT_EXCHANGE.set(None)
+        await self._app(scope, receive, send)
 
 
 class _ReplayLayer:

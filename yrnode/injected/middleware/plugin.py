@@ -13,6 +13,7 @@ from yrnode.injected.middleware import (
     grammar,
     handoff_terms,
     hybrid_hits,
+    key_gate,
     preemption,
     pushed_transfers,
     schedulers,
@@ -30,6 +31,7 @@ def register() -> None:
     _add_method()
     # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
     os.register_at_fork(after_in_child=_add_method)
+    key_gate.register()
     failed_transfers.register()
     pushed_transfers.register()
     shortened_prompts.register()

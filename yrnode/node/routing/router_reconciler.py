@@ -12,7 +12,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node import background
 from yrnode.node.routing.router_access import RouterAccess
@@ -45,6 +45,8 @@ BUSY_ATTEMPTS = 3
 """The sample proxy may be idle for a moment."""
 REPORTED_REFUSALS = 5
 """After this many refusals, which take 15 s, a busy proxy is a problem."""
+MAX_FOREIGN_BACKENDS = 20
+"""So many are reported, and removed in one reconcile."""
 READD_CONFIRMED_S = 10.0
 """A draining backend that was added again counts as serving if it is still listed after this time. One version of the
 sample proxy keeps such a backend, another removes it after its last request, and neither reports which it does."""
@@ -55,13 +57,15 @@ class ObservedBackends:
     """What one instance of the router does with its backends, by URL. Times are monotonic seconds.
 
     `draining`: removed by this node, but listed until the last request has finished. `readded_at`: added again while
-    draining. `removed_at`: removed by another node or an operator, for a reason that is not known here.
+    draining. `removed_at`: removed by another node or an operator, for a reason that is not known here. `foreign`:
+    listed at some time, but not added by yrnode.
     """
 
     listed: frozenset[str] = frozenset()
     draining: set[str] = field(default_factory=set)
     readded_at: dict[str, float] = field(default_factory=dict)
     removed_at: dict[str, float] = field(default_factory=dict)
+    foreign: frozenset[str] = frozenset()
 
     @property
     def serving(self) -> frozenset[str]:
@@ -79,6 +83,11 @@ class ObservedBackends:
         self.draining = (self.draining & listed) - kept
         self.readded_at = {url: at for url, at in self.readded_at.items() if url in listed}
         self.listed = listed
+
+    def update_foreign(self, own: Collection[str]) -> None:
+        """Record the foreign backends. One that is gone is still reported, because it may have got an API key."""
+        found = self.foreign.union(self.serving).difference(own)
+        self.foreign = frozenset(sorted(found, key=lambda url: (url not in self.listed, url))[:MAX_FOREIGN_BACKENDS])
 
     def record_add(self, url: str, now: float) -> None:
         if url in self.draining:
@@ -218,6 +227,7 @@ class RouterReconciler:
         removed_for_s = {url: now - at for url, at in self._observed.removed_at.items()}
         decided = [status for status in self._list_statuses() if status.backend.url in self._desired]
         changes = plan_changes(decided, self._node_state.known_backends, removed_for_s)
+        changes += self._plan_foreign_removals()
         self._is_restoring = False
         due = [c for c in changes if now >= self._get_retry(c).at and c.backend.url not in self._pending_adds]
         is_changing = bool(due or self._pending_adds)
@@ -231,6 +241,13 @@ class RouterReconciler:
             FAILURES.end(_CHANGE)
         self._publish_status(error, tuple(rank for rank in refusals if refusals[rank] >= REPORTED_REFUSALS))
         return CONFIRM_PERIOD_S if is_changing else RECONCILE_PERIOD_S
+
+    def _plan_foreign_removals(self) -> list[BackendChange]:
+        observed = self._observed
+        observed.update_foreign([status.backend.url for status in self._list_statuses()])
+        urls = sorted(observed.foreign & observed.serving)
+        backends = (Backend("a foreign backend", "", "", Role.REGULAR, url) for url in urls)
+        return [BackendChange(backend, Operation.REMOVE) for backend in backends]
 
     def _reset_observed_state(self, instance: str) -> None:
         """Start over with a new instance of the router, which may have no backends or all of them."""
@@ -349,7 +366,7 @@ class RouterReconciler:
             return
         statuses = self._list_statuses() if self._access.manages_backends else []
         backends = {status.backend.url: status for status in statuses}
-        unknown = tuple(state.redact(url) for url in sorted(self._observed.listed - backends.keys()))
+        unknown = tuple(state.redact(url) for url in sorted(self._observed.foreign))
         status = RouterStatus(
             cluster.router.kind,
             get_router_url(cluster, state.node_name),

@@ -54,12 +54,9 @@ class AscendProxy:
         await self._change("add", backend.role, [backend], timeout_s)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
-        await self._remove(backend, [backend.role], timeout_s)
-
-    async def _remove(self, backend: Backend, roles: Collection[Role], timeout_s: float) -> None:
         # A busy proxy also marks an address that it does not list. Adding that one then ends its polling for good.
         listed = await self._list_by_role(timeout_s)
-        present = (role for role in roles if backend.url in listed[role])
+        present = (role for role in ROLES if backend.url in listed[role])
         await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in present))
 
     async def _stays_marked(self, backend: Backend, timeout_s: float) -> bool:
@@ -111,6 +108,3 @@ class ReplicaAscendProxy(AscendProxy):
                     await self.remove_backend(backend, timeout_s)
                     raise RouterError(f"{self._url}: not listed as a {role.value} server after {timeout_s:g} s")
                 await asyncio.sleep(ADD_POLL_PERIOD_S)
-
-    async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
-        await self._remove(backend, ROLES, timeout_s)

@@ -78,6 +78,11 @@ def classify_path(raw_path: str, health_path: str = "", further_paths: Iterable[
     return PathKind.CLIENT if _matches(raw_path, further_paths) else PathKind.CLOSED
 
 
+def may_administer(raw_path: str) -> bool:
+    """Return whether a router may take this path for one of its administration, however it resolves it."""
+    return classify_path(raw_path) is PathKind.ADMINISTRATION or _AMBIGUOUS.search(unquote(raw_path)) is not None
+
+
 def is_inference(method: str, path: str) -> bool:
     """Whether the request is one that the relay holds and retries."""
     return method == "POST" and path.endswith(_INFERENCE_ENDS)

@@ -1,0 +1,79 @@
+"""A plug-in of the API server: a rank with an API key requires it on all routes, except a few that only report.
+
+vLLM requires it only below `/v1` and a few other prefixes. `/invocations` would generate text without it, and
+`/pause` would stop the engine. The keys and their comparison remain vLLM's own.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable
+from types import ModuleType
+from typing import Any
+
+from yrnode.injected.hooks import patch_when_imported, wrap_method
+from yrnode.injected.middleware import asgi, claims, handoffs, sent_streams
+from yrnode.injected.middleware.asgi import Message, Receive, Send
+
+MODULES = (
+    "vllm.entrypoints.openai.server_utils",
+    "vllm.entrypoints.serve.utils.server_utils",
+    "vllm.entrypoints.serve.middleware.authenticate",
+)
+"""Where the releases of vLLM have their `AuthenticationMiddleware`."""
+_OPEN_PATHS = (
+    *("/health", "/health_generate", "/ping", "/load", "/version", "/metrics", "/metrics/"),
+    *(claims.AWAITED_PATH, handoffs.SCHEDULER_PATH),
+)
+_OPEN_PREFIXES = (claims.PATH, sent_streams.PATH)
+"""A random ID follows each, which only the relay and the ranks of one request have."""
+_verifiers: list[Callable[[Message], bool]] = []
+"""One for each application with a key. A server process has at most one."""
+
+
+def is_open(method: str, path: str) -> bool:
+    """Return whether a request needs no key. `path`: without vLLM's `--root-path`."""
+    # A CORS preflight has no credentials, and SageMaker sends its ping as a POST.
+    if method == "OPTIONS" or (method, path) == ("POST", "/ping"):
+        return True
+    return method in ("GET", "HEAD") and (path in _OPEN_PATHS or path.startswith(_OPEN_PREFIXES))
+
+
+def admits(scope: Message) -> bool:
+    """Return whether the request may reach the rank. Every request may if the rank has no key."""
+    if not _verifiers or scope["type"] not in ("http", "websocket"):
+        return True
+    path = scope["path"].removeprefix(scope.get("root_path", ""))
+    return is_open(scope.get("method", ""), path) or all(verify(scope) for verify in _verifiers)
+
+
+@functools.cache
+def register() -> None:
+    for name in MODULES:
+        patch_when_imported(name, _patch_authentication)
+
+
+def _patch_authentication(module: ModuleType) -> None:
+    # A release may keep a module after the class has left it.
+    middleware_class = getattr(module, "AuthenticationMiddleware", None)
+    if middleware_class is None or middleware_class.__module__ != module.__name__:
+        return
+    # An unknown release then gets a warning here, instead of an error in each request.
+    verify_token, read_headers = middleware_class.verify_token, module.Headers
+
+    def create(initialize: Callable[..., None], middleware: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(middleware, *args, **kwargs)
+        _verifiers.append(lambda scope: verify_token(middleware, read_headers(scope=scope)))
+
+    wrap_method(middleware_class, "__init__", create)
+    wrap_method(middleware_class, "__call__", _serve)
+
+
+def _serve(
+    serve: Callable[..., Awaitable[None]], middleware: Any, scope: Message, receive: Receive, send: Send
+) -> Awaitable[None]:
+    if admits(scope):
+        return serve(middleware, scope, receive, send)
+    if scope["type"] == "websocket":
+        return send({"type": "websocket.close"})
+    return asgi.send_response(send, 401, {"content-type": "application/json"}, b'{"error":"Unauthorized"}')
