@@ -25,14 +25,18 @@ _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 class PendingRequest:
-    """A request of `tokens` tokens through the router, in progress."""
+    """A request of `tokens` tokens through the router, in progress.
 
-    def __init__(self, node: Node, rank: str, tokens: int, **more: Any) -> None:
+    `is_direct`: it goes to the rank instead, because the relay would send it again after it is cut off.
+    """
+
+    def __init__(self, node: Node, rank: str, tokens: int, *, is_direct: bool = False, **more: Any) -> None:
+        url = f"http://{node.url(rank)}" if is_direct else node.router
         self.answers: list[dict[str, Any]] = []
 
         def run() -> None:
             with contextlib.suppress(OSError, ValueError):
-                self.answers.append(ask(node.router, 200, max_tokens=tokens, **more))
+                self.answers.append(ask(url, 200, max_tokens=tokens, **more))
 
         self._thread = threading.Thread(target=run)
         self._thread.start()
@@ -89,7 +93,7 @@ def test_pending_requests_are_finished_before_the_node_stops(node: Node) -> None
 @pytest.mark.usefixtures("quick_commands")
 def test_requests_that_exceed_the_timeout_are_cut_off_and_reported(node: Node) -> None:
     node.wait_members(p="in", d="in")
-    busy = PendingRequest(node, D, 600)
+    busy = PendingRequest(node, D, 600, is_direct=True)
     found = node.cli("drain", "--yes", "--timeout", "2s", "-o", "json", timeout=200)
     assert found.returncode == 1
     answer = json.loads(found.stdout)
@@ -138,7 +142,7 @@ def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
 @pytest.mark.usefixtures("quick_commands")
 def test_a_restart_waits_for_a_limited_time(node: Node) -> None:
     node.wait_members(p="in", d="in")
-    busy, before = PendingRequest(node, D, 1800), len(node.events())
+    busy, before = PendingRequest(node, D, 1800, is_direct=True), len(node.events())
     found = node.cli("restart", "d", "--drain", "2s", "--yes", timeout=200)
     node.wait("the restart", lambda: node.marks("group-restarting", since=before))
     events = {event["type"]: event for event in node.events()[before:]}
