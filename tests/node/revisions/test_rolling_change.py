@@ -132,7 +132,9 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
     wait_for_router(0, *GROUPS)
 
     correction = {"router.args.wrong-flag": REMOVED, "router.args.max-waiting-retries": 5}
-    assert "OUTAGE" in apply_changes(n1, correction, "--rollout")
+    # The relay in front keeps running, and holds the requests.
+    with nodes.expect_no_outage():
+        assert "no request is affected" in apply_changes(n1, correction, "--rollout")
     pid = wait_for_router(0, *GROUPS)
     assert "--max-waiting-retries 5" in read_command_line(pid)
 
