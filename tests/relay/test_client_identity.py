@@ -1,4 +1,4 @@
-"""A client is its address, together with the position of its API key."""
+"""A client is its address, together with its API key."""
 
 import pytest
 
@@ -46,7 +46,37 @@ def test_only_a_listed_gateway_names_the_client(peer, forwarded, client):
 def test_keys_are_numbered_as_in_the_cluster_file(groups, positions):
     ring = KeyRing()
     ring.update(create_rules(groups))
-    assert {key: ring.find_position([key]) for key in positions} == positions
+    assert {key: ring.identify([key]).position for key in positions} == positions
+
+
+def identify(groups, keys):
+    ring = KeyRing()
+    ring.update(create_rules(groups))
+    return [ring.identify([key]) for key in keys]
+
+
+def test_a_key_of_the_cluster_file_keeps_its_name_when_another_one_is_removed():
+    before = [key.name for key in identify({"blue": group("a", "b", "c")}, "abc")]
+    during = [key.name for key in identify({"blue": group("a", "b", "c", next_keys=("c",))}, "abc")]
+    assert before == during
+    assert len(set(before)) == 3
+    assert [key.name for key in identify({"blue": group("c")}, "abc")] == ["", "", before[2]]
+
+
+@pytest.mark.parametrize(
+    ("groups", "separate"),
+    [
+        ({"blue": group("a")}, ""),
+        ({"blue": group("a", next_keys=("b",)), "green": group("b")}, ""),
+        ({"blue": group("a", "b"), "green": group("c")}, "ab"),
+        ({"blue": group("a", next_keys=("a", "b"))}, "ab"),
+        ({"blue": group("a", "b", next_keys=("a",))}, "ab"),
+    ],
+)
+def test_only_the_keys_of_a_list_have_a_cache_of_their_own(groups, separate):
+    caches = dict(zip("abc", (key.cache_id for key in identify(groups, "abc")), strict=True))
+    assert "".join(key for key, cache in caches.items() if cache) == separate
+    assert len({caches[key] for key in separate}) == len(separate)
 
 
 async def test_a_record_names_the_client_without_its_key(entry):  # noqa: F811

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from yrnode.relay.key_ring import KeyRing, find_secret
+from yrnode.relay.protocol.client_key import ClientKey
 from yrnode.relay.protocol.messages import NODE_HEADER
 
 Headers = list[tuple[str, str]]
@@ -25,6 +26,7 @@ class Access:
     """The groups to which the request's keys gave access on its arrival."""
     is_restricted: bool = False
     """Whether the request may use only the groups to which its keys give access."""
+    key: ClientKey = field(default_factory=ClientKey)
 
     def may_use(self, group: str) -> bool:
         return not self.is_restricted or self._opens(group)

@@ -10,6 +10,7 @@ from yrnode.relay.access import Access
 from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.key_ring import KeyRing, find_secret
+from yrnode.relay.protocol.client_key import ClientKey
 from yrnode.relay.protocol.gateways import TrustedGateways, is_local_address
 from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
 from yrnode.relay.protocol.paths import PathKind, classify_path, may_administer
@@ -45,12 +46,13 @@ class EntryGuard:
         get_trace(request).is_test = self._is_test(request)
         rules = await self._wait_for_rules()
         keys = _read_keys(request)
-        self._identify_client(request, keys)
+        key = self._ring.identify(keys)
+        self._record_client(request, keys, key)
         groups = self._ring.find_groups(keys)
         if rules is None or not rules["is_guarded"]:
             if rules and may_administer(request.rel_url.raw_path) and not self._has_node_secret(request):
                 raise RelayError(403, "path_closed", _ONLY_NODES)
-            return Access(self._ring, keys, groups)
+            return Access(self._ring, keys, groups, key=key)
         kind = classify_path(request.rel_url.raw_path, rules["health_path"], rules["further_paths"])
         if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._has_node_secret(request)):
             return Access()
@@ -61,13 +63,13 @@ class EntryGuard:
             raise RelayError(403, "path_closed", _ONLY_NODES)
         if kind is PathKind.CLOSED:
             raise RelayError(403, "path_closed", "this path is not allowed; correct it, or add it to router.paths")
-        return Access(self._ring, keys, groups, is_restricted=True)
+        return Access(self._ring, keys, groups, is_restricted=True, key=key)
 
-    def _identify_client(self, request: web.BaseRequest, keys: tuple[str, ...]) -> None:
+    def _record_client(self, request: web.BaseRequest, keys: tuple[str, ...], key: ClientKey) -> None:
         trace = get_trace(request)
         forwarded = request.headers.getall("X-Forwarded-For", [])
         trace.record.address = self._gateways.find_client(request.remote or "", forwarded)
-        trace.record.key = self._ring.find_position(keys)
+        trace.record.key = key.position
         trace.offered_keys = keys
         trace.is_routine = trace.is_test or self._is_health_check(request) or self._has_node_secret(request)
 

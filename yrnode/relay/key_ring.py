@@ -16,10 +16,12 @@ import math
 import time
 from collections.abc import Collection, Iterable, Mapping
 
+from yrnode.relay.protocol.client_key import ClientKey, derive_cache_id, hash_key, name_file_key
 from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
 """How long after a change of the keys a request may still reach a rank or a router with the previous key."""
+_ANONYMOUS = ClientKey()
 
 
 class KeyRing:
@@ -27,7 +29,8 @@ class KeyRing:
         self.groups: Mapping[str, GroupKeys] = {}
         """The keys of all groups but those for prefill. Only these keys admit clients."""
         self._with_prefill: Mapping[str, GroupKeys] = {}
-        self._positions: dict[str, int] = {}
+        self._file_keys: dict[str, ClientKey] = {}
+        """The keys of `groups`, by their hash."""
         self.has_outdated_router = False
         self._changed_at = -math.inf
 
@@ -39,8 +42,10 @@ class KeyRing:
         if has_new_keys or self.has_outdated_router != rules["has_outdated_router"]:
             self._changed_at = time.monotonic()
         self._with_prefill = groups
-        self.groups = {name: groups[name] for name in rules["groups"]}
-        self._positions = _number_keys(self.groups.values())
+        answering = {name: groups[name] for name in rules["groups"]}
+        if answering != self.groups:
+            self.groups = answering
+            self._file_keys = _identify_keys(answering.values())
         self.has_outdated_router = rules["has_outdated_router"]
 
     @property
@@ -59,10 +64,12 @@ class KeyRing:
         ]
         return {name for name, group in self.groups.items() if (group["models"], group["next_keys"]) in opened}
 
-    def find_position(self, offered: Collection[str]) -> int | None:
-        """Return the position of the first valid key among the configured ones. Logs show it in place of the key."""
-        key = find_secret(offered, self._positions)
-        return None if key is None else self._positions[key]
+    def identify(self, offered: Iterable[str]) -> ClientKey:
+        """Return the first of the offered keys that is valid. The time of a lookup by hash reveals no key."""
+        for key in offered:
+            if found := self._file_keys.get(hash_key(key)):
+                return found
+        return _ANONYMOUS
 
     def list_keys(self, groups: Iterable[str]) -> list[set[str]]:
         """List the accepted keys of each group that needs one."""
@@ -82,12 +89,20 @@ def _encode(text: str) -> bytes:
     return text.encode(errors="surrogatepass")
 
 
-def _number_keys(groups: Collection[GroupKeys]) -> dict[str, int]:
-    """Number the keys in the order of the cluster file. Those that a rollout will remove come last."""
+def _identify_keys(groups: Collection[GroupKeys]) -> dict[str, ClientKey]:
+    """Describe the keys in the order of the cluster file, by their hash. Those that a rollout will remove come last.
+
+    Only the keys of a list get a cache of their own. The old and the new key of a rotation are not a list.
+    """
+    lists = (keys for group in groups for keys in (group["keys"], group["next_keys"]) if len(keys) > 1)
+    listed = {key for keys in lists for key in keys}
     current = (key for group in groups for key in group["next_keys"])
     running = (key for group in groups for key in group["keys"])
     keys = dict.fromkeys(key for key in (*current, *running) if key != NO_KEY)
-    return {key: position for position, key in enumerate(keys, 1)}
+    return {
+        hash_key(key): ClientKey(name_file_key(key), derive_cache_id(key) if key in listed else "", position)
+        for position, key in enumerate(keys, 1)
+    }
 
 
 def _keep_running_keys(known: GroupKeys, reported: GroupKeys) -> GroupKeys:
