@@ -413,8 +413,12 @@ def get_inner_router_url(cluster: Cluster, node: str) -> str:
     return f"http://{get_router_host(cluster, router, node)}:{router.own_port}" if router else ""
 
 
-def resumes_streams(cluster: Cluster, group: str) -> bool:
-    return cluster.router is not None and cluster.router.resumes_streams and group in list_router_groups(cluster)
+def resumes_streams(cluster: Cluster) -> bool:
+    """Whether the ranks get the relay's middleware.
+
+    Those outside the router get it too, so that a group enters and leaves the router without a restart.
+    """
+    return cluster.router is not None and cluster.router.resumes_streams
 
 
 def hands_off(cluster: Cluster, group: str) -> bool:

@@ -49,7 +49,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     }
     for key, service in layout.list_group_services(cluster, name).items():
         settings[f"services.{key}"] = dump_for_digest(service)
-    if layout.resumes_streams(cluster, name):
+    if layout.resumes_streams(cluster):
         settings["router.relay"] = True
     if layout.hands_off(cluster, name):
         # Ranks that have started for another router may lack the hook, and have not proved it.

@@ -15,8 +15,9 @@ _CONFLICT = "the Rust frontend rejects the relay's middleware"
 
 def check_rust_frontend(context: PreflightContext) -> list[Finding]:
     host = context.host
-    servers = layout.list_node_servers(host.cluster, host.node)
-    found = (_check_server(host, server) for server in servers if layout.resumes_streams(host.cluster, server.group))
+    if not layout.resumes_streams(host.cluster):
+        return []
+    found = (_check_server(host, server) for server in layout.list_node_servers(host.cluster, host.node))
     return list(dict.fromkeys(filter(None, found)))
 
 

@@ -133,7 +133,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         stack_dir=stack_dir,
         hands_off=layout.hands_off(cluster, server.group),
     )
-    if layout.resumes_streams(cluster, server.group) and not rust_frontend.replaces_middleware(cluster, server, env):
+    if layout.resumes_streams(cluster) and not rust_frontend.replaces_middleware(cluster, server, env):
         spec = add_resumption(spec, group.model, args, run_dir)
     spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir, args)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
@@ -266,8 +266,9 @@ def _build_checks(
         load["run_dir"] = str(host.get_run_dir(spec.name))
     if spec.cache_plugin:
         load["copies_dir"] = spec.cache_plugin["directory"]
+    is_routed = server.group in layout.list_router_groups(host.cluster)
     # Each request to a prefill rank has a single token, as the router's test has.
-    if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
+    if is_routed and not load["kv_targets"]:
         load["router_period_s"] = _get_router_test_period_s(host.cluster)
     # All ranks of a group wait for the slowest one, which may run on another node.
     size = layout.get_data_parallel_size(group)
@@ -314,7 +315,7 @@ def _build_checks(
         yield test("cache", gate_period_s=0.1, depends_on=("canary",), off_reason=off_reason, params=prompts)
     if is_head:
         yield from build_answer_checks(host.cluster, spec, canary)
-    if is_head and spec.resumption:
+    if is_head and is_routed and spec.resumption:
         yield from build_relay_checks(host.cluster, spec, canary)
 
 
