@@ -52,6 +52,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
     )
+    revision = replace(revision, is_secured=current.is_secured)
     files = RevisionFiles(renderer.state_dir)
     saved = filter(None, map(files.load_text, reversed(files.list_ids())))
     revision = renderer.interpret_text(revision, [*saved, current], file)

@@ -13,11 +13,12 @@ from pathlib import Path
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_security import secure_file
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import ClusterFile, load_cluster, parse_leniently, read_file_to_run, read_text
+from yrnode.config.load import ClusterFile, parse_leniently, read_cluster_file, read_file_to_run, read_text
 from yrnode.config.local_node import find_interface, identify_node
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
@@ -27,7 +28,7 @@ from yrnode.model.revision import Revision, get_number, list_hashes, name_revisi
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
-from yrnode.node.revisions.startup import keep_reading
+from yrnode.node.revisions.startup import keep_reading, keep_security
 from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host, list_present_scripts
@@ -104,7 +105,7 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
             clusters[revision.id] = renderer.parse_revision(revision)
     current = clusters.get(saved.current)
     if current is None or (current.cluster, saved.node) != (location.cluster, location.node):
-        current = load_cluster(location.file)
+        current = keep_security(read_cluster_file(location.file), location.state_dir).cluster
         revisions = ()
         clusters = {saved.current: current}
         used = {}
@@ -169,15 +170,13 @@ def _add_current_seeds(found: ClusterFile, node: str | None) -> ClusterFile:
 
 def _read_with_applied_reading(args: argparse.Namespace) -> ClusterFile:
     found = read_file_to_run(args.config)
-    if found.is_read_alike:
-        return found
     try:
         state_dir = locate_daemon(args, warn=False).state_dir
         return threads.call_with_timeout(lambda: keep_reading(found, state_dir), _TIMEOUT_S) or found
     except (OSError, UsageError):
         # This host is no node of the cluster, or the user cannot read its state.
         found.reject_relay_errors()
-        return found
+        return secure_file(found)
 
 
 def describe_file_difference(args: argparse.Namespace) -> list[str]:

@@ -220,6 +220,18 @@ class Cluster(Model):
     log_dir: Annotated[FilePath, Effect.CLUSTER_STOP] = Path("/var/log/yrnode")
     """Directory for the output of the components."""
 
+    _is_secured: bool = False
+
+    @property
+    def is_secured(self) -> bool:
+        """Whether etcd has certificates and the worker has keys by default. The revision stores this."""
+        return self._is_secured
+
+    def with_security(self, is_secured: bool) -> "Cluster":
+        cluster = self.model_copy()
+        cluster._is_secured = is_secured
+        return cluster
+
     @property
     def env_scripts(self) -> tuple[Path, ...]:
         """The entries of `env_from` that are scripts."""

@@ -51,7 +51,8 @@ def merge_current_keys(cluster: Cluster, current: Cluster) -> Cluster:
         "nodes": current.nodes | merged.nodes,
         "router": _match_router_form(merged.router, current.router),
     }
-    return (_ShrunkCluster if current.has_one_node else Cluster).model_construct(**values)
+    model = _ShrunkCluster if current.has_one_node else Cluster
+    return model.model_construct(**values).with_security(current.is_secured)
 
 
 def _match_router_form(router: Router | None, current: Router | None) -> Router | None:

@@ -34,7 +34,9 @@ class Revision:
     `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
     `reading`: the first one that gives the text the meaning with which it was applied (`config/readings.py`).
     `guards_entry`: the default of `router.guard` for this text. New text that relies on the default has true.
-    `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0."""
+    `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0.
+    `is_secured`: the cluster has certificates for etcd and keys for the worker by default. It is true in the first
+    revision of a cluster that 0.7.0 or later creates, or from `--secure` on. Every later revision inherits it."""
 
     number: Count
     text: str
@@ -47,6 +49,7 @@ class Revision:
     reading: Name = FIRST_READING
     guards_entry: bool = False
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
+    is_secured: bool = False
 
     @property
     def id(self) -> str:
@@ -97,6 +100,8 @@ class CurrentRevision:
     guards_entry: bool = False
     """A copy for the nodes that take the revision's text from their own file."""
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
+    """A copy for the same nodes."""
+    is_secured: bool = False
     """A copy for the same nodes."""
 
 

@@ -54,6 +54,7 @@ class RevisionStore:
             revision.applied_at,
             guards_entry=revision.guards_entry,
             hash_seeds=revision.hash_seeds,
+            is_secured=revision.is_secured,
         )
         operations = [Put(key, codec.encode(current))]
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []

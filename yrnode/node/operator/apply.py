@@ -91,6 +91,7 @@ async def apply_revision(
         applied_by = f"{requester.user} on {state.node_name}"
         number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
+        revision = replace(revision, is_secured=current.revision.is_secured)
         known = await list_revisions(sync)
         renderer = sync.library.renderer
         sources = [earlier] if earlier else [*known, current.revision]

@@ -138,7 +138,7 @@ class RevisionSync:
         needed = policy.list_needed_revisions(self.node_state.create_snapshot(0.0))
         loaded, unavailable = await self._load_needed(needed | {chosen})
         if before.is_provisional and chosen == before.current and chosen in loaded:
-            revision = self._copy_guard(loaded[chosen].revision)
+            revision = self._copy_defaults(loaded[chosen].revision)
             if revision != loaded[chosen].revision:
                 cluster = await asyncio.to_thread(library.renderer.parse_revision, revision)
                 loaded[chosen] = replace(loaded[chosen], revision=revision, cluster=cluster)
@@ -185,7 +185,7 @@ class RevisionSync:
             reading = find_reading(text, revision_id) or FIRST_READING
             stored = self.node_state.cluster.current_revision
             seeds = stored.hash_seeds if stored and stored.id == revision_id else {}
-            revision = self._copy_guard(Revision(get_number(revision_id), text, reading=reading, hash_seeds=seeds))
+            revision = self._copy_defaults(Revision(get_number(revision_id), text, reading=reading, hash_seeds=seeds))
         if revision.id != revision_id:
             if is_trusted:
                 raise RequestRejected("its text is neither in etcd nor in this node's file; run yrnode apply")
@@ -193,13 +193,13 @@ class RevisionSync:
         await asyncio.to_thread(library.files.save_text, revision)
         return revision
 
-    def _copy_guard(self, revision: Revision) -> Revision:
-        """Copy `guards_entry` from the current revision.
+    def _copy_defaults(self, revision: Revision) -> Revision:
+        """Copy `guards_entry` and `is_secured` from the current revision.
 
-        This node's own file does not show whether the cluster has run with an open endpoint.
+        This node's own file does not show with which defaults the cluster has run.
         """
-        stored = self.node_state.cluster.current_revision
-        return replace(revision, guards_entry=(stored or self.library.current.revision).guards_entry)
+        source = self.node_state.cluster.current_revision or self.library.current.revision
+        return replace(revision, guards_entry=source.guards_entry, is_secured=source.is_secured)
 
     async def _save_revisions_of_file(self) -> None:
         """Save the stored revisions that have the same text as the current one.

@@ -17,6 +17,7 @@ from yrnode.compat.migration.revision_text import parse_revision_text
 from yrnode.compat.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
+from yrnode.config.etcd_security import secure_file
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, read_cluster_file, read_text
@@ -82,7 +83,8 @@ def find_local_config(
         origin = f"the first start on {name}"
         first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
         router = found.cluster.router
-        first = replace(first, guards_entry=router is None or not router.is_left_open)
+        guards_entry = router is None or not router.is_left_open
+        first = replace(first, guards_entry=guards_entry, is_secured=found.cluster.is_secured)
         return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
@@ -92,13 +94,28 @@ def find_local_config(
 
 def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
     """Return the file as the node reads it: a text that it has run keeps its meaning. Raises UsageError."""
-    if found.is_read_alike:
-        return found
-    saved = _find_saved_revision(found.text, state_dir)
+    saved = None if found.is_read_alike else _find_saved_revision(found.text, state_dir)
     if saved is None:
         found.reject_relay_errors()
-        return found
-    return parse_revision_text(saved, str(found.path), found.path.absolute().parent)
+    else:
+        found = parse_revision_text(replace(saved, is_secured=False), str(found.path), found.path.absolute().parent)
+    return keep_security(found, state_dir)
+
+
+def keep_security(found: ClusterFile, state_dir: Path) -> ClusterFile:
+    """Return the file with the defaults of a secured cluster, unless the node's cluster has run without them."""
+    return secure_file(found) if _is_secured(state_dir) else found
+
+
+def _is_secured(state_dir: Path) -> bool:
+    """Return whether the node's cluster is secured. Without a trace of an earlier start, the cluster is a new one."""
+    files = RevisionFiles(state_dir)
+    with contextlib.suppress(PermissionError):
+        known = (files.load_state().current, *files.list_ids())
+        if newest := next(filter(None, map(files.load_text, known)), None):
+            return newest.is_secured
+        return not _had_first_format(state_dir)
+    return True
 
 
 def _find_saved_revision(text: str, state_dir: Path) -> Revision | None:
