@@ -161,19 +161,6 @@ def test_the_next_router_waits_until_the_last_one_has_backends(routed: tuple[str
     assert evaluate_earlier_steps(plan_rollout(ROUTER, snapshot, "a"), snapshot) == ([], awaited)
 
 
-def test_an_added_router_is_not_stopped_until_its_node_reports_it() -> None:
-    node = TwoRevisions({"router.groups": ["green"]}, {"router.node": "b"})
-    revisions = node.state.revisions
-    without = replace(revisions.rendered[node.old], targets={})
-    node.state.revisions = replace(revisions, rendered={**revisions.rendered, node.old: without})
-    follow_revisions(node.state, 0.0)
-    # The assigned revision follows this state only in the next reconcile.
-    rollouts = {**revisions.rollouts, ROUTER: RolloutState(node.new, 1, node.old)}
-    node.state.revisions = replace(node.state.revisions, rollouts=rollouts)
-    [router] = (status for status in list_target_statuses(node.create_snapshot()) if status.name == ROUTER)
-    assert router.progress is RolloutProgress.WAITING
-
-
 def test_a_node_without_a_router_follows_the_groups_that_the_routers_have() -> None:
     node = TwoRevisions({"router.groups": ["green"]}, {"router.node": None, "router.nodes": ["b", "c"]})
     report_router(node, "b", node.old, BOTH)

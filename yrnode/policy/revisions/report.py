@@ -187,12 +187,9 @@ def _list_components(
     if own is not None:
         reported[snapshot.node_name] = own
     if not reported and not target.is_node_by_node and name in revisions.rollouts:
-        state = revisions.rollouts[name]
-        # The names follow this state only in the next reconcile.
-        running = revisions.rendered.get(state.revision)
-        should_run = bool(running.list_nodes(name) if running else snapshot.names.component_nodes.get(name))
+        should_run = bool(snapshot.names.component_nodes.get(name))
         if should_run or current_nodes:
-            reported[""] = ComponentRollout(state, ComponentState.STOPPED, should_run)
+            reported[""] = ComponentRollout(revisions.rollouts[name], ComponentState.STOPPED, should_run)
     if target.needs_quorum and snapshot.cluster_synced:
         # A new member reports only after it has read the revision.
         for node in [node for node in current_nodes if node in snapshot.cluster.nodes and node not in reported]:
