@@ -71,6 +71,7 @@ def test_a_key_of_the_cluster_file_keeps_its_name_when_another_one_is_removed():
         ({"blue": group("a", "b"), "green": group("c")}, "ab"),
         ({"blue": group("a", next_keys=("a", "b"))}, "ab"),
         ({"blue": group("a", "b", next_keys=("a",))}, "ab"),
+        ({"blue": group("a", next_keys=("b", "c"))}, "abc"),
     ],
 )
 def test_only_the_keys_of_a_list_have_a_cache_of_their_own(groups, separate):

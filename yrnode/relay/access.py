@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from yrnode.relay.key_ring import KeyRing, find_secret
-from yrnode.relay.protocol.client_key import ClientKey
+from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, ClientKey
 from yrnode.relay.protocol.messages import NODE_HEADER
 
 Headers = list[tuple[str, str]]
@@ -47,13 +47,17 @@ class Access:
         return self.ring.has_just_changed or not (group or self.suits_router(model))
 
     def authorize(self, headers: Headers, group: str, model: str) -> Headers:
-        """Return the client's headers with the API key for the group. An empty name means the router."""
-        headers = _omit(headers, NODE_HEADER)
+        """Return the client's headers with the API key for the group. An empty name means the router.
+
+        A named key is removed from every header, because some clients send their key in several.
+        """
+        headers = [(name, value) for name, value in _omit(headers, NODE_HEADER) if NAMED_KEY_PREFIX not in value]
         if key := self._choose_key(group, model):
             return _replace_key(headers, key)
-        if self.offered_keys and all(name.lower() != "authorization" for name, _ in headers):
+        others = [key for key in self.offered_keys if NAMED_KEY_PREFIX not in key]
+        if others and all(name.lower() != "authorization" for name, _ in headers):
             # The ranks may have a key that yrnode does not know, and they ignore x-api-key.
-            return [*headers, ("Authorization", f"Bearer {self.offered_keys[0]}")]
+            return [*headers, ("Authorization", f"Bearer {others[0]}")]
         return headers
 
     def authorize_prefill(self, decode_headers: Headers, prefill_group: str, decode_group: str) -> Headers:
@@ -67,7 +71,7 @@ class Access:
             return None
         # Without a common key, each attempt guesses which group the router chooses.
         keys = set.intersection(*accepted) or secrets.choice(accepted)
-        return find_secret(self.offered_keys, keys) or min(keys)
+        return min(keys) if self.key.is_named else find_secret(self.offered_keys, keys) or min(keys)
 
     def _select_groups(self, group: str, model: str) -> list[str]:
         """Select the groups that an attempt may reach, among those to which the client's keys give access."""
@@ -78,6 +82,8 @@ class Access:
     def _opens(self, group: str) -> bool:
         if group not in self.ring.groups:
             return False
+        if self.key.is_named:
+            return not self.key.models or self.ring.serves_any(group, self.key.models)
         # A rollout may have added the group while the request has waited.
         return group in self.groups or group in self.ring.find_groups(self.offered_keys)
 

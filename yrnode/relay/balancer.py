@@ -104,6 +104,8 @@ class Balancer:
         it serves. Raises RelayError if waiting would not help, as for an unknown model.
         """
         table = self.table
+        if access.key.models:
+            _require_permitted_model(demand, access)
         groups = select_groups(table, demand, access.may_use)
         if demand.model and table.models and not groups and not table.has_custom_router:
             raise _explain_refusal(table, demand, access)
@@ -206,6 +208,13 @@ def _explain_refusal(table: RouteTable, demand: Demand, access: Access) -> Relay
     return RelayError(404, "model_not_found", f"the model {model!r} does not exist; use one of: {own}")
 
 
+def _require_permitted_model(demand: Demand, access: Access) -> None:
+    """Raise RelayError unless the request names a model of its limited key. A group may serve several."""
+    if demand.method == "POST" and not demand.has_response_id_in_path and not access.key.may_name(demand.model):
+        own = ", ".join(access.key.models)
+        raise RelayError(401, "invalid_api_key", f"with this API key, the model must be one of: {own}")
+
+
 def _require_own_model(table: RouteTable, demand: Demand, access: Access) -> None:
     """Raise RelayError if a client with access to only some groups does not name one of their models.
 
@@ -219,4 +228,4 @@ def _require_own_model(table: RouteTable, demand: Demand, access: Access) -> Non
 
 
 def _list_own_models(table: RouteTable, access: Access) -> list[str]:
-    return list_model_names(table, filter(access.may_use, table.models))
+    return list(filter(access.key.may_name, list_model_names(table, filter(access.may_use, table.models))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping, Sequence
 
 from aiohttp import web
 
@@ -10,7 +11,8 @@ from yrnode.relay.access import Access
 from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.key_ring import KeyRing, find_secret
-from yrnode.relay.protocol.client_key import ClientKey
+from yrnode.relay.named_keys import NamedKeys
+from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, ClientKey
 from yrnode.relay.protocol.gateways import TrustedGateways, is_local_address
 from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
 from yrnode.relay.protocol.paths import PathKind, classify_path, may_administer
@@ -29,11 +31,13 @@ class EntryGuard:
         self._rules: AccessRules | None = None
         self._has_rules = asyncio.Event()
         self._ring = KeyRing()
+        self.named_keys = NamedKeys()
         self._node_secrets: list[str] = []
         self._gateways = TrustedGateways()
 
-    def update(self, rules: AccessRules | None) -> None:
-        """Apply the daemon's access rules. None means that the daemon does not have them, and changes nothing."""
+    def update(self, rules: AccessRules | None, models: Mapping[str, Sequence[str]] | None = None) -> None:
+        """Apply the daemon's access rules, and the groups' model names. None changes nothing."""
+        self._ring.request_names = models or self._ring.request_names
         if rules is not None:
             self._rules = rules
             self._ring.update(rules)
@@ -44,11 +48,13 @@ class EntryGuard:
     async def admit(self, request: web.BaseRequest) -> Access:
         """Return the request's permissions, or raise RelayError. In both cases, the client is added to its record."""
         get_trace(request).is_test = self._is_test(request)
-        rules = await self._wait_for_rules()
+        if self._rules is None:
+            await self._wait_for_daemon(self._has_rules)
+        rules = self._rules
         keys = _read_keys(request)
-        key = self._ring.identify(keys)
+        key = await self._find_named_key(keys) or self._ring.identify(keys)
         self._record_client(request, keys, key)
-        groups = self._ring.find_groups(keys)
+        groups = self._ring.groups if key.is_named else self._ring.find_groups(keys)
         if rules is None or not rules["is_guarded"]:
             if rules and may_administer(request.rel_url.raw_path) and not self._has_node_secret(request):
                 raise RelayError(403, "path_closed", _ONLY_NODES)
@@ -57,13 +63,21 @@ class EntryGuard:
         if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._has_node_secret(request)):
             return Access()
         if not groups:
-            problem = "the API key is wrong" if keys else "the request has no API key"
+            problem = "the API key is wrong or revoked" if keys else "the request has no API key"
             raise RelayError(401, "invalid_api_key", f"{problem}; send it as Authorization: Bearer KEY, or x-api-key")
         if kind is PathKind.ADMINISTRATION:
             raise RelayError(403, "path_closed", _ONLY_NODES)
         if kind is PathKind.CLOSED:
             raise RelayError(403, "path_closed", "this path is not allowed; correct it, or add it to router.paths")
         return Access(self._ring, keys, groups, is_restricted=True, key=key)
+
+    async def _find_named_key(self, offered: tuple[str, ...]) -> ClientKey | None:
+        for key in offered:
+            if key.startswith(NAMED_KEY_PREFIX):
+                await self._wait_for_daemon(self.named_keys.are_received)
+                if found := self.named_keys.identify(key):
+                    return found
+        return None
 
     def _record_client(self, request: web.BaseRequest, keys: tuple[str, ...], key: ClientKey) -> None:
         trace = get_trace(request)
@@ -93,15 +107,14 @@ class EntryGuard:
         offered = request.headers.get(NODE_HEADER)
         return offered is not None and bool(find_secret([offered], self._node_secrets))
 
-    async def _wait_for_rules(self) -> AccessRules | None:
-        if self._rules is None and self._awaits_rules:
+    async def _wait_for_daemon(self, has_sent: asyncio.Event) -> None:
+        if self._awaits_rules and not has_sent.is_set():
             try:
-                await asyncio.wait_for(self._has_rules.wait(), RULES_TIMEOUT_S)
+                await asyncio.wait_for(has_sent.wait(), RULES_TIMEOUT_S)
             except asyncio.TimeoutError:
                 raise RelayError(
                     503, "relay_starting", "the relay has not received the API keys from yrnode"
                 ) from None
-        return self._rules
 
 
 def _read_keys(request: web.BaseRequest) -> tuple[str, ...]:

@@ -14,10 +14,10 @@ from __future__ import annotations
 import hmac
 import math
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from yrnode.relay.protocol.client_key import ClientKey, derive_cache_id, hash_key, name_file_key
-from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
+from yrnode.relay.protocol.messages import ANY_MODEL, NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
 """How long after a change of the keys a request may still reach a rank or a router with the previous key."""
@@ -28,6 +28,8 @@ class KeyRing:
     def __init__(self) -> None:
         self.groups: Mapping[str, GroupKeys] = {}
         """The keys of all groups but those for prefill. Only these keys admit clients."""
+        self.request_names: Mapping[str, Sequence[str]] = {}
+        """The model names of each group, with its adapters."""
         self._with_prefill: Mapping[str, GroupKeys] = {}
         self._file_keys: dict[str, ClientKey] = {}
         """The keys of `groups`, by their hash."""
@@ -64,6 +66,9 @@ class KeyRing:
         ]
         return {name for name, group in self.groups.items() if (group["models"], group["next_keys"]) in opened}
 
+    def serves_any(self, group: str, models: Collection[str]) -> bool:
+        return any(name in models or name == ANY_MODEL for name in self.request_names.get(group, ()))
+
     def identify(self, offered: Iterable[str]) -> ClientKey:
         """Return the first of the offered keys that is valid. The time of a lookup by hash reveals no key."""
         for key in offered:
@@ -92,10 +97,10 @@ def _encode(text: str) -> bytes:
 def _identify_keys(groups: Collection[GroupKeys]) -> dict[str, ClientKey]:
     """Describe the keys in the order of the cluster file, by their hash. Those that a rollout will remove come last.
 
-    Only the keys of a list get a cache of their own. The old and the new key of a rotation are not a list.
+    Only the keys of a group with a list get a cache of their own. The two keys of a rotation are not a list.
     """
-    lists = (keys for group in groups for keys in (group["keys"], group["next_keys"]) if len(keys) > 1)
-    listed = {key for keys in lists for key in keys}
+    with_list = (group for group in groups if len(group["keys"]) > 1 or len(group["next_keys"]) > 1)
+    listed = {key for group in with_list for key in (*group["keys"], *group["next_keys"])}
     current = (key for group in groups for key in group["next_keys"])
     running = (key for group in groups for key in group["keys"])
     keys = dict.fromkeys(key for key in (*current, *running) if key != NO_KEY)

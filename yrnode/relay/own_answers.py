@@ -40,7 +40,7 @@ async def answer_itself(context: RelayContext, request: web.Request, access: Acc
     if request.method not in ("GET", "HEAD"):
         return None
     if request.path == MODELS_PATH and table.models:
-        return _join_lists(await _collect_lists(context, request, access))
+        return _join_lists(await _collect_lists(context, request, access), access)
     if context.balancer.router is None and classify_path(request.path) is PathKind.HEALTH:
         if table.ranks or request.path == "/liveness":
             return web.json_response({"status": "ok"})
@@ -88,8 +88,8 @@ def _complete_list(found: _ModelList, names: list[str]) -> _ModelList:
     return _ModelList({name: {"id": name, "object": "model", "created": 0, "owned_by": "vllm"} for name in names})
 
 
-def _join_lists(lists: list[_ModelList]) -> web.Response:
-    if all(found.rejects_key for found in lists):
+def _join_lists(lists: list[_ModelList], access: Access) -> web.Response:
+    if lists and all(found.rejects_key for found in lists):
         raise RelayError(401, "invalid_api_key", "the API key is missing or wrong")
     joined = _ModelList()
     for found in lists:
@@ -97,4 +97,5 @@ def _join_lists(lists: list[_ModelList]) -> web.Response:
         for name, card in found.cards.items():
             # A rank's card has more fields than one from the cluster file.
             joined.cards[name] = max(joined.cards.get(name, card), card, key=len)
-    return web.json_response({"object": "list", "data": list(joined.cards.values())}, headers=joined.headers)
+    cards = [card for name, card in joined.cards.items() if access.key.may_name(name)]
+    return web.json_response({"object": "list", "data": cards}, headers=joined.headers)

@@ -196,12 +196,15 @@ class RelayServer:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
             state = json.loads(await reader.readline())
             await self._context.queue.prepare_drain(state)
-            self._guard.update(state["access"])
+            self._guard.named_keys.update(state.pop("named_keys", None))
+            self._guard.update(state["access"], state.get("models"))
             self._context.log.update(state["access_log"])
             self._context.balancer.update(state)
             self._context.updates.update(state)
             self._context.tls.renew(state["certificate"])
-            writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
+            report = self._context.build_report()
+            report["keys_digest"] = self._guard.named_keys.digest
+            writer.write(json.dumps(report).encode() + b"\n")
 
     def _return_memory(self) -> None:
         """Schedule a trim of the heap after a peak of requests, because glibc would keep the freed memory."""

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 
 FILE_KEY_PREFIX = "file:"
 """The start of the name of a key from the cluster file. The name of a named key has no colon."""
+NAMED_KEY_PREFIX = "sk-yrn-"
+"""The start of every named key. By it the relay withholds one from the ranks, also after its revocation."""
 _NAME_ROUNDS = 2000
 """Names are public, and a key in the cluster file may be weak. The rounds make it costly to test guesses offline."""
 
@@ -22,6 +24,13 @@ class ClientKey:
     """A secret that separates the key's prefix cache from all others. Empty for a model's single key."""
     position: int | None = None
     """The position among the keys of the cluster file, from 1. It changes with the file, and a named key has none."""
+    is_named: bool = False
+    """Whether `yrnode keys add` has created the key. No rank accepts it."""
+    models: tuple[str, ...] = ()
+    """The model names to which a named key is limited. Empty if it has no limit."""
+
+    def may_name(self, model: str) -> bool:
+        return not self.models or model in self.models
 
 
 def hash_key(key: str) -> str:

@@ -22,7 +22,8 @@ NO_KEY = ""
 """An entry in a group's list of API keys which means that it accepts every client."""
 DEFAULT_CAPACITY = 128
 """The capacity of a rank for which the daemon reports none: the lowest of vLLM's defaults for `max-num-seqs`."""
-MAX_MESSAGE_BYTES = 1 << 20
+MAX_MESSAGE_BYTES = 64 << 20
+"""The size limit for a cluster state. Only one with the named keys may exceed 1 MB, which is the limit of 0.6.0."""
 MAX_REPORT_BYTES = 16 << 20
 """The size limit for a relay's report."""
 RelayLimit = Literal["processes", "max_bytes", "max_waiting"]
@@ -103,6 +104,21 @@ class AccessRules(TypedDict):
     """The addresses of the nodes, from which `yrnode verify` sends tests."""
     gateways: list[str]
     """The networks whose `X-Forwarded-For` the relay trusts."""
+
+
+class NamedKeyEntry(TypedDict):
+    name: str
+    models: list[str]
+    """The model names to which the key is limited. Empty if it has no limit."""
+
+
+class NamedKeysUpdate(TypedDict):
+    """All named keys that are valid."""
+
+    by_hash: dict[str, NamedKeyEntry]
+    digest: str
+    changed_at: float
+    """When the daemon's keys last changed, on the host's monotonic clock."""
 
 
 class CorsRules(TypedDict):
@@ -186,6 +202,8 @@ class RelayRoutes(TypedDict, total=False):
     """The directory and the size of the access log."""
     access: AccessRules | None
     """The access rules, or None while the daemon has not determined the API keys."""
+    named_keys: NamedKeysUpdate
+    """Present only while a process reports another digest."""
 
 
 class RelayClusterState(RelayRoutes):
@@ -245,7 +263,14 @@ class RunningReport(TypedDict):
     """The records so far of the requests that a working rank has failed, and whose next attempt is running."""
 
 
-class RelayReport(TypedDict):
+class KeysReport(TypedDict, total=False):
+    """The part of a `RelayReport` that the guard adds. A relay of 0.6.0 has no named keys, and does not send it."""
+
+    keys_digest: str
+    """The digest of the named keys that the process accepts. Empty until it has received any."""
+
+
+class RelayReport(KeysReport):
     """The counters and findings with which a process of the relay responds to each cluster state."""
 
     counts: dict[str, int]

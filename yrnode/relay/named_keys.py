@@ -1,0 +1,34 @@
+"""The named keys that one process of the relay has received. It keeps them while the daemon is down."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+
+from yrnode.relay.protocol.client_key import ClientKey, derive_cache_id, hash_key
+from yrnode.relay.protocol.messages import NamedKeyEntry, NamedKeysUpdate
+
+
+class NamedKeys:
+    def __init__(self) -> None:
+        self.digest = ""
+        """Identifies the keys for the daemon, which sends them again only if it has others."""
+        self.are_received = asyncio.Event()
+        self._by_hash: Mapping[str, NamedKeyEntry] = {}
+        self._changed_at = -math.inf
+
+    def update(self, update: NamedKeysUpdate | None) -> None:
+        """Replace the keys. An update that a later one has overtaken must not bring back a revoked key."""
+        if update is not None and update["changed_at"] >= self._changed_at:
+            self.digest = update["digest"]
+            self._by_hash = update["by_hash"]
+            self._changed_at = update["changed_at"]
+            self.are_received.set()
+
+    def identify(self, key: str) -> ClientKey | None:
+        """Return the client with this key, or None if the key is unknown or revoked."""
+        entry = self._by_hash.get(hash_key(key))
+        if entry is None:
+            return None
+        return ClientKey(entry["name"], derive_cache_id(key), is_named=True, models=tuple(entry["models"]))
