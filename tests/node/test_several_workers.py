@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.cache_keys import read_key_variables
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import RARE_TESTS, STORE, cluster_file, fake_group, free_everywhere
 from tests.support.node import BIN
@@ -115,6 +116,8 @@ def test_an_interrupted_check_leaves_no_keys(
     monkeypatch.setattr(kv_benchmark.secrets, "token_hex", lambda _: "interrupted")
     own = load_cluster(lab["n0"].config)
     setter, getter = get_worker_address(own, "n0"), get_worker_address(own, "n1")
+    for name, value in read_key_variables(lab["n0"].home).items():
+        monkeypatch.setenv(name, value)
     env = {**os.environ, "DATASYSTEM_CLIENT_LOG_DIR": str(tmp_path)}
     ask = KvBenchmark(setter, getter, (4096,), 4000, 2, sys.executable, env, tmp_path / "helper.log")
     keys = [f"{PREFIX}interrupted-4096-{i}" for i in range(400)]

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from tests.support import netns
 from tests.support.ascend_cluster import MODEL, RANK_PORT, LabNode, build_cluster_file, build_group, running
+from tests.support.cache_keys import read_key_variables
 from tests.support.cluster_file import STORE
 from tests.support.node import open_url
 from tests.support.waiting import scale
@@ -176,7 +177,7 @@ class BlockCluster:
         """Flood both workers with other data for some seconds."""
         port = str(self.file["datasystem"]["port"])
         words = [*self.nodes["n1"].namespace.prefix, sys.executable, "-c", _FILL_CACHE, port]
-        env = {"DATASYSTEM_CLIENT_LOG_DIR": str(self.nodes.dir)}
+        env = {"DATASYSTEM_CLIENT_LOG_DIR": str(self.nodes.dir), **read_key_variables(self.nodes["n1"].home)}
         subprocess.run([*words, netns.address(0), netns.address(1)], env=env, check=True, timeout=scale(120))
 
     def signal_worker(self, node, number):

@@ -18,6 +18,7 @@ from yrnode.config.error_messages import suggest_word
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import read_file_to_run
+from yrnode.model.cache_keys import ACCESS_VARIABLE, SECRET_VARIABLE, CacheKeys, find_cache_keys
 from yrnode.model.errors import EXIT_INTERRUPTED, CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.text import sanitize_text
@@ -25,11 +26,17 @@ from yrnode.model.units import format_size, parse_size
 from yrnode.programs.base.spec import environment, proxy_variables
 from yrnode.programs.base.spec.python_programs import find_script_python
 from yrnode.programs.datasystem.kv_benchmark import MAX_CONCURRENCY, BenchmarkError, KvBenchmark, explain_size_limit
+from yrnode.store.cache_keys import CACHE_KEYS_FILE, load_cache_keys
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvCheckJson
 
 DEFAULT_SIZES = "4KB,1MB"
+_AUTHENTICATION_ERROR = "AK/SK"
+_REJECTED = (
+    "the worker needs the cluster's access keys; run this on a node as yrnode's user, usually root, "
+    f"or set {ACCESS_VARIABLE} and {SECRET_VARIABLE} as in {CACHE_KEYS_FILE} of its state_dir"
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -48,15 +55,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Return 0 if all values were read as written, 1 if not, 130 after Ctrl-C. The keys are deleted in any case."""
-    cluster, own_node = _find_cache(args)
+    cluster, own_node, saved_keys = _find_cache(args)
     if not cluster.datasystem.enabled:
         raise UsageError("kv-check: the configuration disables the datasystem, so there is no worker to check")
     writer = _validate_node(cluster, "--from", args.writer or own_node)
     names = cluster.active_nodes
     next_node = names[(names.index(writer) + 1) % len(names)]
     reader = _validate_node(cluster, "--to", args.reader) if args.reader else next_node
+    keys = find_cache_keys(os.environ) or cluster.datasystem.own_keys or saved_keys
     with tempfile.TemporaryDirectory(prefix="yrnode-kv-check-") as log_dir:
-        result = asyncio.run(_run_benchmark(_create_benchmark(args, cluster, writer, reader, Path(log_dir))))
+        result = asyncio.run(_run_benchmark(_create_benchmark(args, cluster, writer, reader, keys, Path(log_dir))))
     if result is None:
         return EXIT_INTERRUPTED
     sizes, not_deleted = result
@@ -73,20 +81,21 @@ def run(args: argparse.Namespace) -> int:
     return 0 if passed else 1
 
 
-def _find_cache(args: argparse.Namespace) -> tuple[Cluster, str]:
-    """Return the revision that the workers run, with only their nodes, and the name of this node."""
+def _find_cache(args: argparse.Namespace) -> tuple[Cluster, str, CacheKeys | None]:
+    """Return the revision that the workers run, with only their nodes, and this node's name and access keys."""
     try:
         running = find_running_config(args)
     except UsageError:
         if not args.writer:
             raise
         # With --from, this host need not be a node.
-        return read_file_to_run(args.config).cluster, ""
+        return read_file_to_run(args.config).cluster, "", None
     running.reject_writable_files()
     own = running.get_target_cluster(CACHE_GROUP)
     cluster = merge_current_keys(own, running.current)
     nodes = {name: cluster.nodes[name] for name in own.nodes}
-    return cluster.model_copy(update={"nodes": nodes}), running.location.node
+    location = running.location
+    return cluster.model_copy(update={"nodes": nodes}), location.node, load_cache_keys(location.state_dir)
 
 
 def _validate_node(cluster: Cluster, option: str, name: str) -> str:
@@ -98,7 +107,7 @@ def _validate_node(cluster: Cluster, option: str, name: str) -> str:
 
 
 def _create_benchmark(
-    args: argparse.Namespace, cluster: Cluster, writer: str, reader: str, log_dir: Path
+    args: argparse.Namespace, cluster: Cluster, writer: str, reader: str, keys: CacheKeys | None, log_dir: Path
 ) -> KvBenchmark:
     words = args.sizes or [DEFAULT_SIZES]
     try:
@@ -117,6 +126,7 @@ def _create_benchmark(
     dscli = environment.find_program(cluster.bin.dscli, os.environ)
     variables = proxy_variables.bypass_proxies(cluster, environment.filter_environment(os.environ))
     env = {**environment.prepend_program_dir(variables, dscli), "DATASYSTEM_CLIENT_LOG_DIR": str(log_dir)}
+    env |= keys.variables if keys else {}
     write_address = get_worker_address(cluster, writer)
     read_address = get_worker_address(cluster, reader)
     python = find_script_python(dscli)
@@ -134,7 +144,7 @@ async def _run_benchmark(benchmark: KvBenchmark) -> Any:
     except asyncio.CancelledError:
         return None
     except BenchmarkError as e:
-        raise CommandFailed(f"kv-check: {e}") from None
+        raise CommandFailed(f"kv-check: {_REJECTED if _AUTHENTICATION_ERROR in str(e) else e}") from None
 
 
 def format_text(report: Mapping[str, Any]) -> list[str]:

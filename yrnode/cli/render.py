@@ -17,13 +17,16 @@ from yrnode.cli.table import print_result, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import identify_node, list_local_nodes
+from yrnode.model.cache_keys import CacheKeys, find_cache_keys
 from yrnode.model.derived import derive_once
 from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER, SERVICE, name_service
+from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import Redactor, redact_service
-from yrnode.model.secrets import redact_argv, redact_env, redact_text
+from yrnode.model.secrets import REDACTED, redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
+from yrnode.policy.components.cache_keys import choose_keys
 from yrnode.process.process_table import InstanceMarks
 from yrnode.programs import specs as components
 from yrnode.programs.base.spec.host import Host
@@ -107,6 +110,7 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
         return RUNTIME_PLACEHOLDERS.get(value, "").format(node=node) or value
 
     services = _index_needed_services(cluster)
+    worker = next((spec for spec in specs if spec.tier is Tier.CACHE), None)
     components: list[RenderedComponentJson] = [
         {
             "name": spec.name,
@@ -114,7 +118,7 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "user": spec.account.name if spec.account else None,
             "argv": [replace_placeholder(word) for word in redact_argv(spec.argv)],
             "env": {name: replace_placeholder(value) for name, value in redact_env(spec.env).items()},
-            "added_at_start": _render_additions(cluster, node, spec),
+            "added_at_start": _render_additions(cluster, node, spec, worker),
             "directory": str(spec.working_dir),
             "unset": list(spec.unset_env),
             "files": {str(path): redact_text(content) for path, content in spec.files.items()},
@@ -149,16 +153,20 @@ def _index_needed_services(cluster: Cluster) -> dict[str | None, list[str]]:
     return group_pairs((group, name_service(key)) for key, service in services for group in set(service.needed_by))
 
 
-def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> AdditionsJson:
+def _render_additions(
+    cluster: Cluster, node: str, spec: ComponentSpec, worker: ComponentSpec | None
+) -> AdditionsJson:
     """Return the flags and variables that are added at each start of a component.
 
     They are the marks of the instance, and what depends on the programs and disks of this host.
     """
     mark = f"{cluster.cluster}/{node}/{spec.name}/{NEW_AT_EACH_START}"
     marks = InstanceMarks(mark, str(get_node_directories(cluster, node).state_dir), NEW_AT_EACH_START)
+    hidden = CacheKeys(REDACTED, REDACTED)
+    gets_keys = choose_keys(spec, worker, hidden) not in (None, find_cache_keys(spec.env))
     return {
         "argv": [*choose_watchdog_arguments(spec), *choose_middleware_arguments(spec)],
-        "env": marks.to_environment() | choose_compile_variables(spec),
+        "env": marks.to_environment() | choose_compile_variables(spec) | (hidden.variables if gets_keys else {}),
     }
 
 

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field
 
 from yrnode.config.fields import Devices, Duration, Flags, Model, Port, Size, Text, require
+from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.revision import Effect
 from yrnode.model.units import MB
 
@@ -13,6 +14,8 @@ ETCD_TABLES = (
     *("topology/", "tasks/", "notify/", "probe/", "scale-in-metadata-done/"),
 )
 """Prefixes of the workers' keys below `/datasystem/`, up to version 0.9.2."""
+KEY_FLAGS = ("system_access_key", "system_secret_key")
+_TRUE_WORDS = ("1", "t", "true", "y", "yes")
 NODE_LIST_PATTERN = r"^(all|!?\+?[0-9]+(-[0-9]+)?(,[0-9]+(-[0-9]+)?)*)$"
 NodeList = Annotated[Text, Field(pattern=NODE_LIST_PATTERN)]
 
@@ -92,7 +95,18 @@ class Datasystem(Model):
     breaker: Annotated[CircuitBreaker, Effect.CUSTOM] = CircuitBreaker()
     """The circuit breaker with which ranks keep serving while the cache fails."""
     args: Flags = Field(default={})
-    """More flags of the worker. Those that yrnode must control are refused."""
+    """More flags of the worker. Those that yrnode must control are refused. `system_access_key` and
+    `system_secret_key` replace the keys that the cluster generates."""
+
+    @property
+    def own_keys(self) -> CacheKeys | None:
+        """The access keys in `args`. The worker ignores one without the other."""
+        access_key, secret_key = (self.args.get(flag) for flag in KEY_FLAGS)
+        return CacheKeys(access_key, secret_key) if access_key and secret_key else None
+
+    @property
+    def skips_authentication(self) -> bool:
+        return self.args.get("skip_authenticate", "").lower() in _TRUE_WORDS
 
 
 def _expand_boolean(value: object) -> object:

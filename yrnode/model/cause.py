@@ -106,6 +106,7 @@ class Reason(OpenEnum):
     NO_RELAY = "no-relay"  # a router still runs without the relay, as yrnode 0.6.0 has stored it
     REFUSED_SETTINGS = "refused-settings"  # a file that has served has settings that a first start would refuse
     UNPROTECTED = "unprotected"  # a running rank lacks a plug-in's protection against wrong responses
+    CACHE_KEYS = "cache-keys"  # a worker runs without its access keys, or a client with other ones
 
 
 COUNTED_REASONS = frozenset(

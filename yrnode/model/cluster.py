@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from yrnode.model.availability import Downtime
+from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
@@ -206,6 +207,8 @@ class ClusterState:
     newer_values: Mapping[str, str] = field(default_factory=dict)
     replacements: Replacements = field(default_factory=Replacements)
     shutdowns: Mapping[str, Shutdown] = field(default_factory=dict)
+    cache_keys: CacheKeys | None = None
+    cache_keys_revision: int = 0
 
     @property
     def current_id(self) -> str:

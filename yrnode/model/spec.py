@@ -178,6 +178,8 @@ class ComponentSpec:
     """For a rank: the settings of the plug-in that guards its use of an external cache."""
     expects_breaker: bool = False
     """It is a rank whose command names an external cache, and gets a circuit breaker for it at its start."""
+    needs_cluster_keys: bool = False
+    """It is a cache worker that accepts only the access keys that the cluster has generated."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
     is_gateway: bool = False

@@ -11,6 +11,7 @@ from yrnode.explain.incidents import fault_reports
 from yrnode.explain.incidents.failing_features import qualify_result
 from yrnode.model.action import Catch, ComponentAction, PublishPhase, Write, WriteRecords
 from yrnode.model.cache_breaker import BreakerReport
+from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.cluster import ClusterState, OperatorRequest
@@ -46,6 +47,8 @@ class NodeState(NodeView):
     """See `NodeTraffic`."""
     clock_changes: int = 0
     """How often the wall clock was set."""
+    cache_keys: CacheKeys | None = None
+    """This node's copy of the access keys that the cluster has generated."""
 
     # redaction
 

@@ -133,9 +133,14 @@ def list_running_secrets(run_dir: Path) -> list[str]:
             record = instance_record.load_record(path)
         for process in (record.launcher, record.main) if record is not None else ():
             if process is not None and process.find_process() is not None:
-                env = dict(field.split("=", 1) for field in _read_fields(process.pid, "environ") if "=" in field)
+                env = read_environment(process.pid)
                 secrets += [*find_secret_values(env), *find_secret_values(_read_fields(process.pid, "cmdline"))]
     return secrets
+
+
+def read_environment(pid: int) -> dict[str, str]:
+    """Return the variables of a process, or none if this user may not read them."""
+    return dict(field.split("=", 1) for field in _read_fields(pid, "environ") if "=" in field)
 
 
 def _read_fields(pid: int, name: str) -> list[str]:

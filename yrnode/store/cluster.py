@@ -8,6 +8,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
+from yrnode.model.cache_keys import decode_cache_keys
 from yrnode.model.cluster import (
     ClusterState,
     Fence,
@@ -78,6 +79,9 @@ def apply_events(
                 changes["current_revision"] = value
             case ("replacements",):
                 changes["replacements"] = value or Replacements()
+            case ("cache-keys",):
+                changes["cache_keys"] = value
+                changes["cache_keys_revision"] = event.kv.mod_revision if event.kv else 0
             case ("groups", group, "record"):
                 _set_or_remove(change("records"), group, value)
             case ("groups", group, "phases", node):
@@ -101,6 +105,10 @@ def _decode_value(parts: tuple[str, ...], kv: KeyValue, names: KnownNames) -> An
             return current
         case ("replacements",):
             return replace(decode_as(Replacements, kv.value), mod_revision=kv.mod_revision)
+        case ("cache-keys",):
+            if (keys := decode_cache_keys(kv.value)) is None:
+                raise InvalidValueError("not a pair of access keys")
+            return keys
         case ("shutdowns", _):
             return decode_as(Shutdown, kv.value)
         case ("groups", _, "record"):

@@ -22,6 +22,7 @@ class ClusterKeys:
         self.availability = self.revisions + "availability"
         """Beside the revisions: no node watches that prefix, and the role of yrnode may already write to it."""
         self.replacements = self.root + "replacements"
+        self.cache_keys = self.root + "cache-keys"
         self.acceptances = f"/yrnode/_accepted/{cluster}/"
         self.nodes = self.root + "nodes/"
         self.groups = self.root + "groups/"

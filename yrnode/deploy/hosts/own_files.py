@@ -15,12 +15,14 @@ from yrnode.deploy.agent import undo
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.layout import KEEPALIVED, name_service
 from yrnode.relay.protocol import access_log
+from yrnode.store.cache_keys import CACHE_KEYS_FILE
 
 _STATE_FILES = (
     *("answers.json", "availability.json", "cluster-version.json", "etcd-data.json", "etcd-member.json"),
     *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
     *("downtimes.json", "events.seq", "good-starts.json", "start-times.json", "yrnode.lock"),
+    CACHE_KEYS_FILE,
 )
 _DIGEST = "[0-9a-f]{12}"
 _COMPILED = r"uid-\d+"

@@ -580,6 +580,15 @@ ADVICE = {
         condition="the router has had "
         "[a backend that yrnode did not add](../runbook.md#the-router-has-a-foreign-backend)",
     ),
+    Reason.CACHE_KEYS: _act(
+        "缓存的访问密钥有问题",
+        "restart {target}; if it is a worker, first correct bin.dscli on {node}",
+        "需要处理：请重启 {target}；如果它是 worker，请先修正 {node} 上的 bin.dscli。",
+        RunbookSection("The access keys of the cache", "缓存的访问密钥"),
+        _RESTART,
+        condition="a worker runs without [its access keys](../runbook.md#the-access-keys-of-the-cache), "
+        "or a rank or service runs with other ones",
+    ),
     # Delete in 0.8.0.
     Reason.NO_RELAY: _act(
         "路由前没有中继",

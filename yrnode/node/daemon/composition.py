@@ -28,7 +28,7 @@ from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background, deploy_watch, detectors, traffic_watch
 from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
-from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
+from yrnode.node.coordination import cache_key_sync, etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import start_address_checks
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
@@ -46,7 +46,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.start_command import find_start_command
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.incidents import host_watch
+from yrnode.node.incidents import cache_access, host_watch
 from yrnode.node.incidents.feature_watch import FeatureWatch
 from yrnode.node.incidents.good_starts import GoodStarts
 from yrnode.node.incidents.incident_tracker import IncidentTracker
@@ -193,6 +193,7 @@ def build_node(
     stack.callback(fault_injector.cancel)
     _start_system_details(node)
     _start_ended_peers(node)
+    _start_cache_keys(node)
 
     clock = ClockMonitor(state, events)
     restore_node(state, node.persisted_state, runners, events)
@@ -461,6 +462,16 @@ def _start_ended_peers(node: _Node) -> None:
     period_s = ended_peers.PERIOD_S
     node.add_tasks(
         background.start_periodic_task("ended peers", peers.update_files, period_s, is_needed=peers.list_ranks)
+    )
+
+
+def _start_cache_keys(node: _Node) -> None:
+    sync = cache_key_sync.CacheKeySync(node.state, node.store, node.keys, node.directories.state_dir)
+    watch = cache_access.CacheAccessWatch(node.state, node.events)
+    start_task = background.start_periodic_task
+    node.add_tasks(
+        start_task("cache keys", sync.synchronize, cache_key_sync.PERIOD_S, is_needed=sync.is_needed),
+        start_task("cache access", watch.observe, cache_access.PERIOD_S, is_needed=watch.is_needed),
     )
 
 

@@ -18,6 +18,7 @@ from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.model.units import MB
 from yrnode.node import background
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
+from yrnode.policy.components.cache_keys import choose_key_variables
 from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
@@ -107,11 +108,12 @@ class Standbys:
         standby = self._standbys[rank]
         view = snapshot.components[rank]
         spec = view.spec
-        attempt = view.instance, spec.env
+        keys = choose_key_variables(spec, snapshot.components, self._node_state.cache_keys)
+        attempt = view.instance, {**spec.env, **keys}
         if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
             return
         self._attempted[rank] = attempt
-        spec = replace(spec, env={**spec.env, **choose_compile_variables(spec), **prepare_plugins(spec)})
+        spec = replace(spec, env={**spec.env, **keys, **choose_compile_variables(spec), **prepare_plugins(spec)})
         if change := standby.describe_change(spec):
             standby.end_process(change)
         if standby.record is None and (problem := _start_standby(standby, spec, snapshot)):

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from yrnode.config.cluster import Cluster
+from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterState
 from yrnode.model.memory import MemoryStatus
@@ -32,6 +33,7 @@ class NodeAccess(Protocol):
     components: Mapping[str, ComponentView]
     groups: Mapping[str, GroupView]
     cluster: ClusterState
+    cache_keys: CacheKeys | None
     wake: asyncio.Event
 
     def set_cause(self, name: str, cause: Cause | None) -> None: ...

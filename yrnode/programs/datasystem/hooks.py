@@ -1,4 +1,4 @@
-"""The worker starts when there is memory for it, keeps no dead connection to etcd, and does not delay a new ring."""
+"""The worker starts when it has keys and memory, keeps no dead connection to etcd, and does not delay a new ring."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+from yrnode.model.cache_keys import find_cache_keys
 from yrnode.model.cause import Cause
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.spec import ComponentSpec
@@ -15,18 +16,30 @@ from yrnode.policy.components.cache import is_stopping_for_new_ring
 from yrnode.policy.components.memory import find_shortage
 from yrnode.process.instance import Instance
 from yrnode.process.stalled_connections import end_stalled_connections, limit_silence
-from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
+from yrnode.programs.base.cache_client import CacheClientHooks
+from yrnode.programs.base.checks.check_context import CheckContext
+from yrnode.programs.base.hooks import StartCondition
 from yrnode.programs.base.spec.memory import read_available_memory
+from yrnode.programs.datasystem.access_keys import write_hook
+from yrnode.programs.datasystem.worker_kv import ClientKeys
 from yrnode.programs.datasystem.worker_memory import find_retained_memory
 from yrnode.programs.datasystem.worker_spec import has_secondary_cache, list_etcd_ports, set_launcher_timeout
 
 log = logging.getLogger("yrnode.node")
 UNLIMITED_S = 10**9
+_HOOK_DIRECTORY = "dscli-hook"
 
 
-class WorkerHooks(LifecycleHooks):
+class WorkerHooks(CacheClientHooks):
+    def extend_check_context(self, context: CheckContext) -> CheckContext:
+        return replace(context, shared={**context.shared, ClientKeys: ClientKeys(self._find_client_variables)})
+
+    def _find_client_variables(self) -> dict[str, str] | None:
+        variables = self._choose_key_variables()
+        return None if self._view.spec.needs_cluster_keys and not variables else variables
+
     def list_start_conditions(self) -> Sequence[StartCondition]:
-        return [StartCondition(self._find_memory_shortage)]
+        return [*super().list_start_conditions(), StartCondition(self._find_memory_shortage)]
 
     async def _find_memory_shortage(self) -> Cause | None:
         """Return why the worker lacks memory, if it does.
@@ -46,12 +59,18 @@ class WorkerHooks(LifecycleHooks):
             status = replace(status, retained=retained, insufficient_since=since)
         return find_shortage(self._context.node_state.record_memory(self._name, status))
 
+    def prepare_files(self) -> None:
+        write_hook(self._view.spec.working_dir / _HOOK_DIRECTORY)
+
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
-        """Remove the launcher's timeout.
+        """Add the access keys, and remove the launcher's timeout.
 
         dscli would kill the worker at its own timeout, although yrnode may give the start more time.
         """
-        return set_launcher_timeout(spec, UNLIMITED_S)
+        spec = set_launcher_timeout(super().complete_spec(spec), UNLIMITED_S)
+        if find_cache_keys(spec.env) is None:
+            return spec
+        return replace(spec, env={**spec.env, "PYTHONPATH": str(spec.working_dir / _HOOK_DIRECTORY)})
 
     async def maintain_instance(self, instance: Instance) -> None:
         """Limit how long the worker's connections to etcd may be silent.

@@ -9,7 +9,7 @@ from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
 from yrnode.programs.base.preflight.program_versions import check_version, create_unknown
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.datasystem import page_size, preflight_memory, preflight_worker
+from yrnode.programs.datasystem import access_keys, page_size, preflight_memory, preflight_worker
 
 VERSION = "dscli version"
 
@@ -34,7 +34,7 @@ def list_checks(stage: Stage) -> Checks:
         case Stage.LAUNCH if page_size.read_page_size() > page_size.SMALLEST:
             return {page_size.NAME: check_dscli_version}
         case Stage.FULL:
-            return {"versions": check_dscli_version}
+            return {"versions": check_dscli_version, access_keys.NAME: access_keys.check_worker_access}
         case Stage.QUERY:
             from yrnode.programs.datasystem import preflight_client
 

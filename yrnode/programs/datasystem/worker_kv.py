@@ -12,8 +12,9 @@ import secrets
 import subprocess
 import time
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, cast
 
@@ -31,6 +32,13 @@ SDK_LOAD_TIMEOUT_S = 30.0
 """A helper that has not loaded the SDK by then is replaced."""
 
 
+@dataclass(frozen=True)
+class ClientKeys:
+    """Tells the checks how to authenticate. `find_variables` returns None until the node has the cluster's keys."""
+
+    find_variables: Callable[[], Mapping[str, str] | None] = dict
+
+
 class SdkCheck(Check):
     """A check with a client of the worker."""
 
@@ -40,15 +48,23 @@ class SdkCheck(Check):
 
     _helper: KvHelper | None = None
     _starting: Future[KvHelper] | None = None
+    _key_variables: Mapping[str, str] | None = None
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         python = self.params["python"]
         log = Path(self.params["log"])
+        keys = self.context.get_shared(ClientKeys).find_variables()
+        if keys is None:
+            return unknown("this node has not received the access keys yet")
+        if keys != self._key_variables:
+            # A worker that has other keys then fails the check, and restarts with these.
+            await self.close()
+            self._key_variables = keys
         if self._helper is None or not self._helper.usable:
             if self._starting is None:
                 await self.close()
                 args = int(self.spec.timeout_s * 1000 * self.request_share), TTL_S, self.params["address"]
-                self._starting = self.lane.submit(KvHelper, python, args, self.params["env"], log)
+                self._starting = self.lane.submit(KvHelper, python, args, {**self.params["env"], **keys}, log)
             if not await wait_until_done(self._starting, self.spec.timeout_s / 4):
                 return unknown("the SDK helper is still loading")
             started = self._starting

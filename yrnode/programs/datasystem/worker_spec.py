@@ -14,6 +14,7 @@ from pathlib import Path
 
 from yrnode.config.arguments import format_arguments
 from yrnode.config.cluster import Cluster
+from yrnode.config.datasystem import KEY_FLAGS
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
 from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_node_groups
 from yrnode.config.start_timeouts import compute_worker_timeout
@@ -34,6 +35,8 @@ from yrnode.programs.datasystem import page_size, preflight_memory
 from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"
+MAX_CLOCK_OFFSET_S = 2 * 24 * 3600
+"""A worker rejects signatures from a clock that differs more. With its default, a wrong time zone would do that."""
 _CONFIGURATION_ERRORS = re.compile(
     "unknown command line flag|illegal value|is missing a value|Missing required|must be greater than|"
     r"Invalid address|Start failed: \[Errno 2\]"
@@ -70,7 +73,9 @@ def build_spec(host: Host) -> ComponentSpec:
         flags["remote_h2d_device_ids"] = ",".join(map(str, settings.remote_h2d))
     if settings.cluster_name:
         flags["cluster_name"] = settings.cluster_name
-    flags |= settings.args
+    if cluster.is_secured:
+        flags["request_expire_time_s"] = str(MAX_CLOCK_OFFSET_S)
+    flags |= {flag: value for flag, value in settings.args.items() if flag not in KEY_FLAGS}
     numa = format_arguments(settings.numa.model_dump(exclude_none=True))
     timeout_s = compute_worker_timeout(settings)
     launcher_args = ["-t", f"{timeout_s:.0f}", "-d", str(directory), *numa]
@@ -81,7 +86,7 @@ def build_spec(host: Host) -> ComponentSpec:
         "worker",
         Tier.CACHE,
         (*argv, "start", *launcher_args, "-w", *format_arguments(flags)),
-        env,
+        env | (settings.own_keys.variables if settings.own_keys else {}),
         directory,
         host.get_log_file(WORKER_COMPONENT),
         cache_group=CACHE_GROUP,
@@ -99,6 +104,7 @@ def build_spec(host: Host) -> ComponentSpec:
         required_memory=preflight_memory.build_requirement(host.cluster),
         url=address,
         clients=_list_client_users(host),
+        needs_cluster_keys=cluster.is_secured and settings.own_keys is None,
     )
 
 

@@ -49,6 +49,7 @@ def list_checks(stage: Stage) -> Checks:
                 network.TIMEOUT: rank_network.check_stall_timeout,
                 kv_settings.CLIENT: kv_settings.check_cache_clients,
                 pool_files.NAME: pool_files.check_pool_files,
+                pool_files.ACCESS: pool_files.check_pool_access,
                 "hash seed": kv_settings.check_hash_seed,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,

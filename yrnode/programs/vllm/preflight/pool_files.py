@@ -31,6 +31,7 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.preflight.rank_setup import read_rank_setup
 
 NAME = "KV pool"
+ACCESS = "pool access"
 _MAX_FILE_BYTES = 1 << 20
 
 
@@ -56,6 +57,16 @@ def check_pool_files(context: PreflightContext) -> list[Finding]:
         if spec := specs.get(name_service(key, service.part_of)):
             found += _check_service(context, key, spec)
     return list(dict.fromkeys(found))
+
+
+def check_pool_access(context: PreflightContext) -> list[Finding]:
+    """Warn that a pool has no access keys, unless the cluster file trusts the network."""
+    connectors = (read_rank_setup(rank).connectors for rank in context.select_specs("rank"))
+    pools = sorted({pool for each in connectors for pool in kv_pools.list_used_pools(each)})
+    if not pools or context.host.cluster.network.trusted:
+        return []
+    message = f"every host can read and change the blocks in {' and '.join(pools)}: it has no access keys"
+    return [Finding.warning(ACCESS, message, advice="let a firewall keep other hosts from the pool's ports")]
 
 
 def _warn(message: str, advice: str) -> Finding:
