@@ -65,8 +65,10 @@ def test_it_is_shown_nowhere(create_host, place, secret):
 def test_each_key_of_vllm_is_hidden(create_host):
     host = create_host(HEAD + GROUPS.replace("/m", "/m, args: {api-key: [--a87654321, -b87654321], seed: 1}"))
     (rank,) = (spec for name, spec in by_name(host).items() if name.startswith("rank/"))
-    argv = render_node(host.cluster, "n0", [rank])["components"][0]["argv"]
-    assert argv[-5:] == ["--api-key", "***", "***", "--seed", "1"]
+    (shown,) = render_node(host.cluster, "n0", [rank])["components"]
+    assert "87654321" not in str((shown, rank.argv))
+    assert shown["argv"][-2:] == ["--seed", "1"]
+    assert json.loads(rank.env["YRNODE_API_KEY_LIST"]) == ["--a87654321", "-b87654321"]
 
 
 @pytest.mark.parametrize("flag", ["--no-password", "--password-stdin", "--enable-token", "--hf-token"])

@@ -253,7 +253,6 @@ def test_a_key_stands_on_no_command_line():
     [
         ({"groups.green.args.config": "/missing.yaml"}, "cannot read the config file of green"),
         (NEW | COMMAND, "the endpoint is not authenticated"),
-        (in_both_groups("args.api-key", ["a", "b"]), "command line of rank/blue/0"),
         ({"router.args.api-key": "a"}, "command line of router"),
     ],
 )

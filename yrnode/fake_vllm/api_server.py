@@ -50,7 +50,9 @@ class VllmApiServer:
         self._idle = asyncio.Event()
         self._ended = asyncio.Event()
         self._idle.set()
-        api_keys = self._options.api_key or filter(None, [os.environ.get("VLLM_API_KEY")])
+        api_keys = [key for key in self._options.api_key or [os.environ.get("VLLM_API_KEY")] if key]
+        if api_keys and (gate := _load_key_gate()):
+            api_keys = gate.choose_keys(api_keys)
         self._credentials = {f"Bearer {key}" for key in api_keys}
         self._app = web.Application(middlewares=[self._count_response, self._guard_request], client_max_size=1 << 28)
         add_get = self._app.router.add_get

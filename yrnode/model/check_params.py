@@ -13,6 +13,11 @@ class HttpParams(TypedDict):
     headers: NotRequired[Mapping[str, str]]
 
 
+class KeyParams(TypedDict):
+    url: str
+    keys: list[str]
+
+
 class TimingParams(TypedDict, total=False):
     idle: bool  # whether an idle rank gets prompts at all
     idle_s: float  # their period

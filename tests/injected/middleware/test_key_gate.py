@@ -33,6 +33,7 @@ async def respond(scope, receive, send):
 @pytest.fixture
 def rank(monkeypatch):
     monkeypatch.setattr(key_gate, "_verifiers", [])
+    monkeypatch.setattr(key_gate, "_keys", set())
     module = ModuleType("authenticate")
     exec(SOURCE, vars(module))
     key_gate._patch_authentication(module)
@@ -83,6 +84,19 @@ async def test_a_websocket_needs_the_key(rank):
 async def test_the_middleware_does_nothing_for_a_request_without_the_key(rank):
     handoff = [(b"x-yrnode-stage", b"decode")]
     assert await request(Resumption(rank), "POST /v1/completions", handoff) == 401
+
+
+@pytest.mark.parametrize("own", ["one", "of-the-config-file"])
+async def test_the_list_of_the_variable_replaces_the_keys_of_vllm(rank, monkeypatch, own):
+    monkeypatch.setattr(key_gate, "_verifiers", [])
+    type(rank)(respond, tokens=[own])
+    assert not key_gate.has_several_keys()
+    monkeypatch.setattr(key_gate, "_verifiers", [])
+    monkeypatch.setenv(key_gate.LIST_VARIABLE, '["one", "t,w o"]')
+    app = type(rank)(respond, tokens=[own])
+    offers = [[(b"authorization", b"Bearer " + key)] for key in (b"one", b"t,w o", b"of-the-config-file")]
+    assert [await request(app, "POST /v1/completions", headers) for headers in offers] == [200, 200, 401]
+    assert key_gate.has_several_keys()
 
 
 def test_a_rank_without_a_key_admits_everything(monkeypatch):

@@ -1,12 +1,15 @@
 """A plug-in of the API server: a rank with an API key requires it on all routes, except a few that only report.
 
 vLLM requires it only below `/v1` and a few other prefixes. `/invocations` would generate text without it, and
-`/pause` would stop the engine. The keys and their comparison remain vLLM's own.
+`/pause` would stop the engine. The comparison remains vLLM's own, but its variable holds only one key, so
+several come from `LIST_VARIABLE`.
 """
 
 from __future__ import annotations
 
 import functools
+import json
+import os
 from collections.abc import Awaitable, Callable
 from types import ModuleType
 from typing import Any
@@ -21,6 +24,8 @@ MODULES = (
     "vllm.entrypoints.serve.middleware.authenticate",
 )
 """Where the releases of vLLM have their `AuthenticationMiddleware`."""
+LIST_VARIABLE = "YRNODE_API_KEY_LIST"
+"""A JSON list of the keys, which replaces vLLM's own as its flag would."""
 _OPEN_PATHS = (
     *("/health", "/health_generate", "/ping", "/load", "/version", "/metrics", "/metrics/"),
     *(claims.AWAITED_PATH, handoffs.SCHEDULER_PATH),
@@ -29,6 +34,7 @@ _OPEN_PREFIXES = (claims.PATH, sent_streams.PATH)
 """A random ID follows each, which only the relay and the ranks of one request have."""
 _verifiers: list[Callable[[Message], bool]] = []
 """One for each application with a key. A server process has at most one."""
+_keys: set[str] = set()
 
 
 def is_open(method: str, path: str) -> bool:
@@ -47,6 +53,19 @@ def admits(scope: Message) -> bool:
     return is_open(scope.get("method", ""), path) or all(verify(scope) for verify in _verifiers)
 
 
+def has_several_keys() -> bool:
+    """Return whether this server accepts more than one key."""
+    return len(_keys) > 1
+
+
+def choose_keys(own: list[str]) -> list[str]:
+    """Return the keys that the server accepts. `own`: those that vLLM has found."""
+    keys = json.loads(os.environ[LIST_VARIABLE]) if LIST_VARIABLE in os.environ else own
+    _keys.clear()
+    _keys.update(keys)
+    return keys
+
+
 @functools.cache
 def register() -> None:
     for name in MODULES:
@@ -62,6 +81,8 @@ def _patch_authentication(module: ModuleType) -> None:
     verify_token, read_headers = middleware_class.verify_token, module.Headers
 
     def create(initialize: Callable[..., None], middleware: Any, *args: Any, **kwargs: Any) -> None:
+        if "tokens" in kwargs:
+            kwargs["tokens"] = choose_keys(kwargs["tokens"])
         initialize(middleware, *args, **kwargs)
         _verifiers.append(lambda scope: verify_token(middleware, read_headers(scope=scope)))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from yrnode.model.check_params import PromptParams
+from yrnode.model.check_params import KeyParams, PromptParams
 from yrnode.model.layout import SERVICE
 from yrnode.model.redaction import find_secret_values, find_service_secrets
 from yrnode.model.spec import ComponentSpec
@@ -17,6 +17,8 @@ def list_spec_secrets(specs: Iterable[ComponentSpec]) -> list[str]:
         # The API key of a test request may come from vLLM's config file.
         if canary := spec.get_params("canary", PromptParams):
             found += find_secret_values([{"api-key": canary["key"]}])
+        if accepted := spec.get_params("keys", KeyParams):
+            found += find_secret_values([{"api-key": accepted["keys"]}])
         for data in (spec.argv, spec.env):
             found += find_secret_values(data)
             found += find_service_secrets(data) if spec.kind == SERVICE else []

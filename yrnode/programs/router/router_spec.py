@@ -267,8 +267,10 @@ def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
     if cluster.router is None or cluster.router.kind != "vllm-router":
         return ""
     group = cluster.groups[list_answering_groups(cluster)[0]]
+    # This runs in the event loop, which must not read vLLM's config file.
     head = group, get_head_node(group), 0
-    key = rank_spec.expand_api_key(merge_rank_args(*head), merge_rank_env(cluster, *head), env)
+    variables = environment.expand_variables(merge_rank_env(cluster, *head), env)
+    key = rank_spec.get_api_key(merge_rank_args(*head), variables)
     if KEY_VARIABLE in cluster.router.env:
         key = environment.expand_variables(cluster.router.env, env)[KEY_VARIABLE]
     return key if key.isprintable() else ""

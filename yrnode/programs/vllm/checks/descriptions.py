@@ -12,6 +12,7 @@ from yrnode.programs.base.checks.check_context import Check, CheckContext
 from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription
+from yrnode.programs.vllm.checks.accepted_keys import AcceptedKeysCheck
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR
 from yrnode.programs.vllm.checks.answers import AnswersCheck
 from yrnode.programs.vllm.checks.block_release import BlockReleaseCheck
@@ -88,6 +89,11 @@ CHECKS = (
         create=HealthGenerateCheck,
         passes_if="`/health_generate` responds, or does not exist (before vLLM 0.35)",
         sends_requests=True,
+    ),
+    CheckDescription(
+        name="keys",
+        create=AcceptedKeysCheck,
+        passes_if="with API keys: it rejects a request without one, and accepts the last key of a list",
     ),
     CheckDescription(
         name="sleep",

@@ -25,6 +25,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import (
     EnginesParams,
     HttpParams,
+    KeyParams,
     ProcessesParams,
     ProgressParams,
     PromptParams,
@@ -48,7 +49,7 @@ from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors, rust_frontend
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
-from yrnode.programs.vllm.spec.api_key import move_api_key
+from yrnode.programs.vllm.spec.api_key import API_KEY_FLAG, list_api_keys, list_rank_keys, move_api_keys
 from yrnode.programs.vllm.spec.cache_breaker import add_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_external_cache
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
@@ -90,12 +91,13 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     program = environment.find_program(cluster.bin.vllm, host.engine_env)
     file_args = config_file.find_file_args(merge_rank_args(group, host.node, server.first_rank))
     args = _merge_arguments(host, server, group, file_args)
-    has_relay = cluster.router is not None and cluster.router.relay is not None
-    args, key_variable = move_api_key(group, args) if has_relay else (args, {})
+    key_variables: dict[str, str] = {}
+    if not _needs_key_flag(host, server, args):
+        args, key_variables = move_api_keys(args, file_args)
     argv = (*program, "serve", group.model, *format_arguments(args))
     stack_dir = None if "watchdog-config" in args | (file_args or {}) else host.get_working_dir(name) / "stacks"
     args = _select_effective_args(group, args, file_args)
-    env = _build_server_environment(host, server, group, program, args) | key_variable
+    env = _build_server_environment(host, server, group, program, args) | key_variables
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
@@ -149,6 +151,21 @@ def _merge_arguments(host: Host, server: Server, group: Group, file_args: Mappin
         # The setting is for the head of the group. vLLM rejects it together with --headless.
         args.pop("api-server-count", None)
     return args
+
+
+def _needs_key_flag(host: Host, server: Server, args: Mapping[str, Any]) -> bool:
+    """Whether the keys must stay on the command line, because the server has the Rust frontend.
+
+    That loads no plug-in, and in some releases ignores the variable. Only a relay then makes up for a single key.
+    """
+    keys = list_api_keys(args.get(API_KEY_FLAG))
+    router = host.cluster.router
+    if not keys or (len(keys) == 1 and not args.get(CONFIG_FLAG) and router and router.relay):
+        return False
+    env = build_environment(host, server, server.name, host.cluster.bin.vllm)
+    if layout.resumes_streams(host.cluster):
+        return rust_frontend.replaces_middleware(host.cluster, server, env)
+    return rust_frontend.parse_value(env) != 0
 
 
 def _select_effective_args(
@@ -225,8 +242,7 @@ def _build_checks(
 ) -> Iterator[CheckSpec]:
     is_head = server.port is not None
     url = spec.url
-    own_settings = get_served_name(group, args), get_api_key(args, spec.env)
-    model, key = own_settings if is_head else get_request_settings(host, group, layout.find_api_server(group, server))
+    model, key = get_request_settings(host, group, layout.find_api_server(group, server))
     ranks = list_engine_ranks(server, group)
     by_rank = EnginesParams(ranks=ranks) if ranks else EnginesParams()
     is_decode = decode_ranks.is_decode_group(group)
@@ -295,6 +311,11 @@ def _build_checks(
             depends_on=("canary",),
             params=HttpParams(url=url),
         )
+    if is_head and key:
+        keys = KeyParams(url=url, keys=list(list_rank_keys(host.cluster, group, host.engine_env, server)))
+        yield CheckSpec(
+            "keys", period_s=10.0, timeout_s=10.0, triggers_restart=False, depends_on=("health",), params=keys
+        )
     if "enable-sleep-mode" in args or spec.env.get("VLLM_SERVER_DEV_MODE", "0") != "0":
         sleep = SleepParams(**by_rank, url=url, group=server.group)
         yield CheckSpec(
@@ -360,8 +381,8 @@ def get_request_settings(host: Host, group: Group, server: Server | None = None)
     node, rank = (server.node, server.first_rank) if server else (layout.get_head_node(group), 0)
     args = merge_rank_args(group, node, rank)
     args = _select_effective_args(group, args, config_file.find_file_args(args))
-    env = merge_rank_env(host.cluster, group, node, rank)
-    return get_served_name(group, args), expand_api_key(args, env, host.engine_env)
+    keys = list_rank_keys(host.cluster, group, host.engine_env, server)
+    return get_served_name(group, args), keys[0] if keys else ""
 
 
 def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
@@ -375,11 +396,6 @@ def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
 def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
     """Return the key that requests need, or an empty string."""
     return _get_first(args.get("api-key", env.get("VLLM_API_KEY", "")))
-
-
-def expand_api_key(args: Mapping[str, Any], env: Mapping[str, str], engine_env: Mapping[str, str]) -> str:
-    """Return a rank's key, also if a script of `env_from` sets it. `env`: as written in the file, with `${NAME}`."""
-    return get_api_key(args, environment.expand_variables(env, engine_env))
 
 
 def get_memory_share(args: Mapping[str, Any]) -> float:
