@@ -61,7 +61,7 @@ def read_commands():
 
 def request_json(site, path, body=None, base=f"http://{ADDRESS}:8000"):
     data = body and json.dumps(body).encode()
-    request = urllib.request.Request(f"{base}/v1/{path}", data, {"Content-Type": "application/json"})
+    request = urllib.request.Request(f"{base}/v1/{path}", data, site.headers)
     with site.desk.entered(), open_url(request, timeout=scale(120)) as answer:
         return json.load(answer)
 

@@ -22,7 +22,7 @@ def shared():
     with SshSite(VENV / "bin/yrnode") as site:
         for init in ("systemd", "none", "none"):
             site.add_host(init)
-        site.run("init", "--hosts=npu[1-3]", "--model", MODEL, "--address", ADDRESS, WITH_ETCD)
+        site.run("init", "--hosts=npu[1-3]", "--model", MODEL, "--address", ADDRESS, WITH_ETCD, "--no-api-key")
         no_cache = {"datasystem": False} | {f"groups.{name}.kv_connector": REMOVED for name in GROUPS}
         site.change({"cluster": "prod", **no_cache})
         site.deploy()

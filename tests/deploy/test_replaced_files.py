@@ -48,7 +48,7 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     host.sh(FILES)
     first = host.sh(RENEW)
     options = (f"--container-option={option}" for option in (*LIMITS, "--device=/dev/davinci0"))
-    output = site.run("init", "--hosts=npu1", f"--image={IMAGE}", *options, "--", LINE)
+    output = site.run("init", "--hosts=npu1", f"--image={IMAGE}", *options, "--no-api-key", "--", LINE)
     assert "to fix first" not in output
     env = {"MOONCAKE_CONFIG_PATH": "/opt/mooncake.json", "EXPERT_MAP": "/opt/experts.json"}
     site.change({"env_from": ["/opt/key.sh"], "env": env})

@@ -218,11 +218,27 @@ class SshSite(contextlib.ExitStack):
     def change(self, changes):
         self.file.write_text(str(self.read_file().changed(changes)))
 
+    def read_key(self):
+        """Return the API key that `init` has generated, or an empty string."""
+        script = self.dir / "cluster.key.sh"
+        return script.read_text().strip().partition("=")[2] if script.exists() else ""
+
+    @property
+    def headers(self):
+        key = self.read_key()
+        return {"Content-Type": "application/json", **({"Authorization": f"Bearer {key}"} if key else {})}
+
+    def run_printed_request(self, output):
+        """Run the request that a deployment has printed, and return the response."""
+        (command,) = (line for line in output.splitlines() if line.startswith("  curl "))
+        argv = [*self.desk.prefix, "bash", "-c", command]
+        return json.loads(subprocess.check_output(argv, env={"PATH": "/usr/bin:/bin"}, timeout=scale(60)))
+
     def complete(self, output):
         """Send a request to the URL with which a deployment has ended."""
         model, _, url = output.strip().rpartition("for clients: model ")[2].rpartition(" at ")
         body = json.dumps({"model": model, "prompt": "hello", "max_tokens": 4, "ignore_eos": True}).encode()
-        request = urllib.request.Request(f"{url}/completions", body, {"Content-Type": "application/json"})
+        request = urllib.request.Request(f"{url}/completions", body, self.headers)
         with (
             self.desk.entered(),
             urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as answer,

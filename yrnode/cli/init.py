@@ -30,6 +30,7 @@ from yrnode.deploy.hosts.node_paths import select_host_paths
 from yrnode.deploy.init.draft import Draft, draft_file, name_nodes
 from yrnode.deploy.init.example_file import reject_misfits
 from yrnode.deploy.init.host_names import expand_hosts
+from yrnode.deploy.init.key_script import add_key
 from yrnode.deploy.init.kv_pool_blocks import take_pool_programs
 from yrnode.deploy.init.kv_pool_services import list_files
 from yrnode.deploy.init.pasted_variables import describe_missing_variables
@@ -89,6 +90,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--data-parallel", type=parse_count, metavar="N", help="ranks per replica (default: as many as fit on a host)"
     )
+    add("--no-api-key", action="store_true", help="generate no API key, so that every host can use the model")
     add("--name", help="the cluster name (default: the name of the model directory)")
     add("--example", metavar="NAME", help=f"generate the file from an example: {', '.join(_list_examples())}")
     add(
@@ -137,12 +139,13 @@ def run(args: argparse.Namespace) -> int:
     if set(prefill) == set(active):
         _reject_shared_npus(*choices.lines)
     draft = _draft_on_hosts(args, nodes, choices, example)
+    text, key_note = (draft.text, "") if args.no_api_key else add_key(draft.text, file)
     # A flag of vLLM may be a secret.
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:
-        stream.write(draft.text)
-    cluster = parse_for_host(draft.text)
+        stream.write(text)
+    cluster = parse_for_host(text)
     spare_nodes = f"; spares: {', '.join(cluster.spares.nodes)}" if cluster.spares.nodes else ""
-    notes = [*draft.notes, *describe_missing_variables(os.environ, cluster)]
+    notes = [*draft.notes, *describe_missing_variables(os.environ, cluster), *filter(None, [key_note])]
     result: InitJson = {"file": str(file), "notes": notes, "blockers": [f.line for f in draft.blockers]}
     print_progress(
         args,

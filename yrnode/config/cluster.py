@@ -185,7 +185,8 @@ class Cluster(Model):
     env_from: EnvSources = ()
     """Shell scripts whose exported variables go to ranks, routers and services. An entry `NAME: COMMAND` sets NAME to
     the output of the command, in which `python` is that of vLLM. Each node runs the entries in order when its daemon
-    starts and for each new revision, not when a component restarts. `deploy` does not copy the scripts."""
+    starts and for each new revision, not when a component restarts. `deploy` copies only the scripts whose names
+    end in `.key.sh`, such as the one with the API key that `init` generates."""
     env: Env = Field(default={})
     """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` extends the value without any `env`."""
     etcd: Etcd = Etcd()

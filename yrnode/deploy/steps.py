@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 from yrnode import __version__
 from yrnode.config.layout import list_node_groups
 from yrnode.deploy import lease
+from yrnode.deploy.first_request import format_first_request
 from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
+from yrnode.deploy.hosts.files import list_key_scripts
 from yrnode.deploy.hosts.findings import merge_findings, reject_blockers
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
@@ -25,6 +27,7 @@ from yrnode.model.errors import CommandFailed
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -60,9 +63,10 @@ def install_on_hosts(run: DeployRun) -> None:
         # The programs of a new container are installed when the old one has stopped.
         if node.is_running or not is_replaced:
             node.machine.install()
-        # A running node gets its file when `apply` has accepted it.
-        keeps_file = node.is_running or is_replaced
-        node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not keeps_file))
+        # A running node gets a changed key just before `apply`, and its file when `apply` has accepted it.
+        kept = {CLUSTER_FILE, *node.present_files.intersection(list_key_scripts(hosts.cluster))}
+        keeps_files = node.is_running or is_replaced
+        node.write_files(*(path for path in node.new_files if path not in kept or not keeps_files))
         node.add_missing_unit()
         hosts.report(f"{node.name}: files copied")
         return node.create_users()
@@ -108,6 +112,7 @@ def _run_replacement(run: DeployRun) -> None:
 
 def apply_file(run: DeployRun) -> None:
     hosts, plan = run.hosts, run.plan
+    run_on_all(hosts.nodes, lambda node: node.write_files(*list_key_scripts(hosts.cluster)))
     if plan.replaced and not plan.is_stopped:
         _wait_for_etcd(run.members)
         run_on_all(run.members[:1], lambda node: _apply_on_node(hosts, node, plan))
@@ -342,8 +347,12 @@ def report_service(run: DeployRun) -> None:
     hosts.report(run.status["service"]["headline"])
     if hosts.left_out:
         hosts.report(f"skipped: {', '.join(hosts.left_out)}")
+    endpoints = run.status["traffic"]["endpoints"]
+    has_key = any(rank.env.get(API_KEY_VARIABLE) for node in hosts.nodes for rank in node.inspection.ranks)
+    for line in format_first_request(hosts.file.cluster, endpoints, has_key=has_key):
+        hosts.report(line)
     run.max_model_len = _report_lengths(hosts)
-    for endpoint in run.status["traffic"]["endpoints"]:
+    for endpoint in endpoints:
         hosts.report(f"for clients: model {', '.join(endpoint['models'])} at {endpoint['url']}")
 
 

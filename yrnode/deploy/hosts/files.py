@@ -19,6 +19,8 @@ from yrnode.util.synced_files import create_directory, replace_file
 
 SECRET = 0o600
 PUBLIC = 0o644
+KEY_SCRIPT_SUFFIX = ".key.sh"
+"""Such a script of `env_from` is copied. The others belong to their hosts, as those of CANN do."""
 Present = Mapping[Path, bytes]
 """The contents of the files that a host already has, by path."""
 
@@ -35,8 +37,13 @@ def list_named_files(cluster: Cluster) -> list[tuple[Path, int]]:
         [file for receiver in cluster.notify.receivers.values() for file in receiver.files] if cluster.notify else []
     )
     secrets += [cluster.etcd.auth.password_file] if cluster.etcd.auth else []
+    secrets += list_key_scripts(cluster)
     scripts = [cluster.router.script] if cluster.router and cluster.router.script else []
     return [*((file, SECRET) for file in secrets), *((file, PUBLIC) for file in scripts)]
+
+
+def list_key_scripts(cluster: Cluster) -> list[Path]:
+    return [script for script in cluster.env_scripts if script.name.endswith(KEY_SCRIPT_SUFFIX)]
 
 
 def read_named_files(file: ClusterFile, on_hosts: Cluster) -> dict[Path, File]:

@@ -288,4 +288,6 @@ def _replace_paths(value: Any, paths: Mapping[Path, Path]) -> Any:
         return value.model_copy(update={key: item for key, item in new.items() if item != getattr(value, key)})
     if isinstance(value, dict):
         return {key: _replace_paths(item, paths) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return tuple(_replace_paths(item, paths) for item in value)
     return paths.get(value, value) if isinstance(value, Path) else value

@@ -11,6 +11,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_startup_settings
+from yrnode.deploy.hosts.files import list_key_scripts
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
 from yrnode.deploy.hosts.supported_versions import describe_unsupported
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy
@@ -85,7 +86,7 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
 
 
 def _find_replaced_revision(hosts: ObservedHosts) -> UsedRevision | None:
-    """Return the hosts' latest revision, which the file will replace. Return None if it has the file's text."""
+    """Return the hosts' latest revision, which the file will replace. Return None if nothing changes."""
 
     def get_priority(revision: UsedRevision) -> tuple[int, int, int]:
         """Prefer the latest revision, as seen by the node with the most history.
@@ -95,7 +96,13 @@ def _find_replaced_revision(hosts: ObservedHosts) -> UsedRevision | None:
         return revision.number, revision.reversal.equal_revision, len(revision.reversal.undone_keys)
 
     latest = max((node.revision for node in hosts.nodes if node.revision), key=get_priority, default=None)
-    return latest if latest and latest.text != hosts.text else None
+    return latest if latest and (latest.text != hosts.text or _changes_key(hosts)) else None
+
+
+def _changes_key(hosts: ObservedHosts) -> bool:
+    """Whether a running node gets another script with the API key, which then needs `apply` and a rollout."""
+    overwritten = {path for node in hosts.nodes if node.is_running for path in node.overwritten_files}
+    return not overwritten.isdisjoint(list_key_scripts(hosts.cluster))
 
 
 def _describe_reversal(hosts: ObservedHosts, current: UsedRevision, *, is_unattended: bool) -> list[str]:
@@ -189,6 +196,8 @@ def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
 
 def _list_warnings(hosts: ObservedHosts) -> Iterator[str]:
     yield from (f"{name} is skipped because {reason}" for name, reason in hosts.left_out.items())
+    if _changes_key(hosts):
+        yield "the script with the API key has changed, so all groups restart, and clients need the new key"
     if hosts.new_ca_dir:
         yield f"the deployment creates a CA in {hosts.new_ca_dir}; keep a backup for new hosts and renewals"
     if hosts.unused_ca_dir:
