@@ -83,9 +83,9 @@ def test_the_lists_of_a_long_log_are_exact_and_wrong_keys_hide_no_lost_request(t
     assert list_ids(summary.failed) == ["lost", "lost", "r1"]
     assert list_ids(summary.slowest) == ["slow", "slow", "lost"]
     assert [tuple(asdict(client).values()) for client in summary.clients] == [
-        ("10.0.0.2", None, 6000, 6000, 0.0),
-        ("10.0.0.1", None, 2, 2, 4.0),
-        ("10.0.0.1", 1, 2, 0, 18.0),
+        ("10.0.0.2", None, 6000, 6000, 0.0, ""),
+        ("10.0.0.1", None, 2, 2, 4.0, ""),
+        ("10.0.0.1", 1, 2, 0, 18.0, ""),
     ]
 
 

@@ -34,7 +34,7 @@ from yrnode.config.load import parse_cluster_file
 from yrnode.deploy.hosts.own_files import list_data_entries
 from yrnode.relay import request_log
 from yrnode.relay.protocol import line_writer
-from yrnode.relay.protocol.access_log import DIRECTORY, FILE, append_lines, list_log_files
+from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines, list_log_files
 from yrnode.relay.protocol.messages import NODE_HEADER
 from yrnode.relay.protocol.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
 from yrnode.relay.protocol.request_record import LOST, REFUSED, RequestRecord
@@ -203,8 +203,8 @@ for number in range(3000):
         with writer.stdin:
             writer.stdin.write(b"\n")
     assert [writer.wait(scale(60)) for writer in writers] == [0, 0, 0]
-    assert sorted(tmp_path.iterdir()) == list_log_files(tmp_path)
-    assert 60_000 < sum(path.stat().st_size for path in tmp_path.iterdir()) <= 80_000
+    assert sorted(tmp_path.iterdir()) == [tmp_path / FIRST_LINE_FILE, *list_log_files(tmp_path)]
+    assert 60_000 < sum(path.stat().st_size for path in list_log_files(tmp_path)) <= 80_000
     for process in range(3):
         numbers = [number for writer, number in read_access_log(tmp_path) if writer == process]
         assert numbers == list(range(3000 - len(numbers), 3000))
@@ -213,7 +213,8 @@ for number in range(3000):
 def test_a_purge_finds_every_file_of_the_log(tmp_path):
     cluster = parse_cluster_file(str(cluster_file(1)).encode(), "cluster.yaml", tmp_path).cluster
     own = list_data_entries(cluster, "n0")
-    for path in list_log_files(get_node_directories(cluster, "n0").log_dir / DIRECTORY):
+    directory = get_node_directories(cluster, "n0").log_dir / DIRECTORY
+    for path in (*list_log_files(directory), directory / FIRST_LINE_FILE):
         assert any(entries.directory == path.parent and entries.matches(path.name) for entries in own)
 
 

@@ -87,5 +87,7 @@ async def test_a_record_names_the_client_without_its_key(entry):  # noqa: F811
         await entry.publish(groups, gateways=gateways)
         assert await entry.send(CHAT, {**bearer(key), "X-Forwarded-For": "192.0.2.7"}) == status
     records = await entry.relay.wait_for_records(3)
-    assert [record.client for record in records] == ["127.0.0.1 (key 1)", "192.0.2.7 (key 2)", "127.0.0.1"]
+    first, second = (key.name for key in identify(groups, ["sk-first", "sk-second"]))
+    assert [each.client for each in records] == [f"127.0.0.1 (key {first})", f"192.0.2.7 (key {second})", "127.0.0.1"]
+    assert [(each.key, each.key_name) for each in records] == [(1, first), (2, second), (None, "")]
     assert "sk-" not in repr(records)

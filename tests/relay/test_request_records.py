@@ -20,6 +20,7 @@ from yrnode.relay.protocol.error_kinds import ABORTED
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, AttemptRecord, RequestRecord
 from yrnode.relay.protocol.sample import SAMPLE_SIZE, RecordSampler
 from yrnode.relay.request_trace import is_test_request, read_response_end
+from yrnode.relay.response_tokens import TokenCounts, combine_counts
 
 VERSIONS = {"blue": {"revision": "1-a", "generation": 3}, "green": {"revision": "2-b", "generation": 4}}
 
@@ -128,8 +129,10 @@ def test_the_end_of_a_stream_shows_its_tokens(monkeypatch, path, reason):
     words = [json.dumps({"completion_tokens": 99, "finish_reason": "length"}), "b", "c"]
     record = create_record()
     body = {"model": "tiny", "stream_options": {"include_usage": True}}
-    read_response_end(answer_request(path, body, words), record)
-    assert (record.prompt_tokens, record.completion_tokens, record.finish_reason) == (2, 3, reason)
+    stream = answer_request(path, body, words)
+    read_response_end(stream, record)
+    assert record.finish_reason == reason
+    assert combine_counts(TokenCounts(), stream, path, hides_prefill=False) == (2, None, 3)
 
 
 def create_record(outcome=COMPLETED, group="blue"):

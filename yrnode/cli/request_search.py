@@ -7,20 +7,23 @@ import heapq
 import math
 import os
 import re
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from http import HTTPStatus
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import BinaryIO
 
 from pydantic import TypeAdapter, ValidationError
 
-from yrnode.model.request_summary import ClientUsage, LoggedRequest, RequestSummary
+from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedRequest, RequestSummary
 from yrnode.process.paths import open_regular
-from yrnode.relay.protocol.access_log import list_log_files
+from yrnode.relay.protocol.access_log import FIRST_LINE_FILE, MISSED_KEY, MissedLines, hash_line, list_log_files
 from yrnode.relay.protocol.request_id import shorten_id
 from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED
+from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
 
 MAX_LINE_BYTES = 1 << 20
 MIN_NODE_CLIENTS = 1000
@@ -30,6 +33,8 @@ The busiest client of the cluster need not be the busiest at any relay.
 """
 _TRIMMED_AFTER = 1000
 _LINE = TypeAdapter(LoggedRequest)
+_MISSED = re.compile(rb',"%s":(\[[^]"]*\])\}$' % MISSED_KEY.encode())
+_MISSED_LINES = TypeAdapter(MissedLines)
 
 
 @dataclass(frozen=True)
@@ -45,9 +50,12 @@ class RequestQuery:
     client: str = ""
     since: float = 0.0
     until: float = math.inf
+    key: str = ""
 
     def matches(self, request: LoggedRequest) -> bool:
         if not self.since <= request.time <= self.until or self.client not in ("", request.address):
+            return False
+        if self.key not in ("", _name_key(request)):
             return False
         # The status and the relay's own log have the short form of an ID.
         return not self.id or self.id in (request.id, shorten_id(request.id), *request.traceparent.split("-")[1:2])
@@ -56,9 +64,21 @@ class RequestQuery:
 def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummary:
     """Search this node's access log for the query. Raises OSError if a file cannot be read."""
     builder = _SummaryBuilder(query.limit)
-    for request in filter(query.matches, _read_requests(directory, query)):
-        request.node = node
-        builder.add_request(request)
+    gaps = []
+    # Only lines with this part of the query are parsed. Neither JSON nor the short form of an ID changes it.
+    needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client or query.key), key=len).encode()
+    with contextlib.ExitStack() as stack:
+        files = _open_files(directory, stack)
+        if (beginning := _find_beginning(directory, files)) is not None:
+            gaps.append(LogGap(node, 0.0, beginning, "its older lines were rotated out or removed"))
+        for line in _read_lines(files, query.since):
+            if line.endswith(b"]}\n") and (missed := _read_missed(line)):
+                reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
+                gaps.append(LogGap(node, missed.since, missed.until, reason))
+            if needle in line and (request := _parse_line(line)) and query.matches(request):
+                request.node = node
+                builder.add_request(request)
+    builder.add_summary(RequestSummary(gaps=_clip_gaps(gaps, query)))
     return builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
 
 
@@ -69,29 +89,72 @@ def join_summaries(summaries: Iterable[RequestSummary], limit: int) -> RequestSu
     return builder.build(max_clients=limit)
 
 
-def _read_requests(directory: Path, query: RequestQuery) -> Iterator[LoggedRequest]:
-    """Yield at least the matching requests. A damaged line is skipped."""
-    # Only lines with this part of the ID are parsed. Neither JSON nor the short form changes it.
-    needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client), key=len).encode()
-    with contextlib.ExitStack() as stack:
-        for file in _open_files(directory, stack, query.since):
-            for line in iter(partial(file.readline, MAX_LINE_BYTES), b""):
-                if needle in line:
-                    with contextlib.suppress(ValidationError):
-                        yield _LINE.validate_json(line)
+def _name_key(request: LoggedRequest | ClientUsage) -> str:
+    """Return the name under which a key is summed. A line of 0.6.0 has only a position, and no name has a space."""
+    return request.key_name or (f"key {request.key}" if request.key else "")
 
 
-def _open_files(directory: Path, stack: contextlib.ExitStack, since: float) -> list[BinaryIO]:
-    """Open all files at once, so that a rotation during the search neither hides nor repeats one."""
-    files: dict[int, BinaryIO] = {}
+def _open_files(directory: Path, stack: contextlib.ExitStack) -> list[BinaryIO | None]:
+    """Open all files at once, so that a rotation during the search neither hides nor repeats one.
+
+    The newest comes first, and a missing one is None.
+    """
+    files: dict[object, BinaryIO | None] = {}
     for path in list_log_files(directory):
-        with contextlib.suppress(FileNotFoundError):
+        try:
             file = stack.enter_context(open_regular(path))
-            info = os.fstat(file.fileno())
-            # A file's time may lag behind the clock, or be rounded down.
-            if info.st_mtime + 2 >= since:
-                files[info.st_ino] = file
+        except FileNotFoundError:
+            files[path] = None
+        else:
+            files[os.fstat(file.fileno()).st_ino] = file
     return list(files.values())
+
+
+def _read_lines(files: Iterable[BinaryIO | None], since: float) -> Iterator[bytes]:
+    for file in files:
+        # A file's time may lag behind the clock, or be rounded down.
+        if file and os.fstat(file.fileno()).st_mtime + 2 >= since:
+            file.seek(0)
+            yield from iter(partial(file.readline, MAX_LINE_BYTES), b"")
+
+
+def _parse_line(line: bytes) -> LoggedRequest | None:
+    """Return the request of a line, or None if that is damaged."""
+    try:
+        return _LINE.validate_json(line)
+    except ValidationError:
+        return None
+
+
+def _read_missed(line: bytes) -> MissedLines | None:
+    with contextlib.suppress(ValidationError):
+        if found := _MISSED.search(line, line.rfind(b',"')):
+            return _MISSED_LINES.validate_json(found[1])
+    return None
+
+
+def _find_beginning(directory: Path, files: Sequence[BinaryIO | None]) -> float | None:
+    """Return the time since which the log has no hole, or None if no line was rotated out or removed."""
+    unbroken = list(takewhile(bool, files))
+    lines = _read_lines(reversed(unbroken), since=0.0)
+    first_line = next(lines, b"")
+    try:
+        with open_regular(directory / FIRST_LINE_FILE) as file:
+            is_whole = file.readline(MAX_LINE_BYTES) == hash_line(first_line)
+    except FileNotFoundError:
+        # The log is empty, or was begun by 0.6.0. It then loses its first file after all are in use.
+        is_whole = not all(files) and not any(files[len(unbroken) :])
+    if is_whole:
+        return None
+    first = next(filter(None, map(_parse_line, chain([first_line], lines))), None)
+    # A request is logged at its end, so one that has arrived earlier may be in a lost file.
+    return first.time + first.duration_s if first else time.time()
+
+
+def _clip_gaps(gaps: Iterable[LogGap], query: RequestQuery) -> list[LogGap]:
+    """Return the parts of the gaps that lie in the query's period."""
+    clipped = (replace(gap, since=max(gap.since, query.since), until=min(gap.until, query.until)) for gap in gaps)
+    return [gap for gap in clipped if gap.since <= gap.until]
 
 
 class _SummaryBuilder:
@@ -100,7 +163,8 @@ class _SummaryBuilder:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._summary = RequestSummary()
-        self._clients: dict[tuple[str, int | None], ClientUsage] = {}
+        self._clients: dict[tuple[str, str], ClientUsage] = {}
+        self._keys: dict[str, KeyUsage] = {}
 
     def add_request(self, request: LoggedRequest) -> None:
         summary = self._summary
@@ -111,7 +175,12 @@ class _SummaryBuilder:
         summary.slowest.append(request)
         if has_failed:
             summary.failed.append(request)
-        self._add_usage(ClientUsage(request.address, request.key, 1, int(has_failed), request.duration_s))
+        usage = ClientUsage(request.address, request.key, 1, int(has_failed), request.duration_s, request.key_name)
+        self._add_usage(usage)
+        if uses_tokens(request.method, request.api, request.outcome, request.attempts):
+            tokens = request.prompt_tokens, request.cached_tokens, request.completion_tokens
+            uncounted = {kind: 1 for kind, count in zip(TOKEN_KINDS, tokens, strict=True) if count is None}
+            self._add_tokens(KeyUsage(_name_key(request), 1, *tokens, uncounted))
         if len(summary.latest) > 2 * self._limit + _TRIMMED_AFTER:
             self._trim_lists()
 
@@ -123,26 +192,48 @@ class _SummaryBuilder:
         summary.slowest += other.slowest
         summary.failed += other.failed
         summary.missing_nodes |= other.missing_nodes
+        summary.gaps += other.gaps
         for usage in other.clients:
             self._add_usage(usage)
+        for tokens in other.keys:
+            self._add_tokens(tokens)
 
     def build(self, max_clients: int) -> RequestSummary:
         self._trim_lists()
         self._summary.clients = heapq.nlargest(max_clients, self._clients.values(), key=lambda each: each.requests)
+        self._summary.keys = sorted(self._keys.values(), key=_rank_usage)
         return self._summary
 
     def _add_usage(self, usage: ClientUsage) -> None:
-        known = self._clients.setdefault((usage.address, usage.key), usage)
+        known = self._clients.setdefault((usage.address, _name_key(usage)), usage)
         if known is not usage:
             known.requests += usage.requests
             known.failed += usage.failed
             known.duration_s += usage.duration_s
+
+    def _add_tokens(self, usage: KeyUsage) -> None:
+        known = self._keys.setdefault(usage.key_name, usage)
+        if known is not usage:
+            known.requests += usage.requests
+            known.prompt_tokens = _add_known(known.prompt_tokens, usage.prompt_tokens)
+            known.cached_tokens = _add_known(known.cached_tokens, usage.cached_tokens)
+            known.completion_tokens = _add_known(known.completion_tokens, usage.completion_tokens)
+            for kind, count in usage.uncounted_requests.items():
+                known.uncounted_requests[kind] = known.uncounted_requests.get(kind, 0) + count
 
     def _trim_lists(self) -> None:
         summary = self._summary
         summary.latest = heapq.nlargest(self._limit, summary.latest, key=lambda each: each.time)
         summary.slowest = heapq.nlargest(self._limit, summary.slowest, key=lambda each: each.duration_s)
         summary.failed = heapq.nlargest(self._limit, summary.failed, key=_rank_failure)
+
+
+def _add_known(total: int | None, count: int | None) -> int | None:
+    return total if count is None else (total or 0) + count
+
+
+def _rank_usage(usage: KeyUsage) -> tuple[int, str]:
+    return -((usage.prompt_tokens or 0) + (usage.completion_tokens or 0)), usage.key_name
 
 
 def _rank_failure(request: LoggedRequest) -> tuple[bool, float]:

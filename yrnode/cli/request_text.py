@@ -6,26 +6,36 @@ import time
 from collections.abc import Sequence
 
 from yrnode.cli.table import format_bytes, format_latency, format_table
-from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
+from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
 from yrnode.relay.protocol.request_record import name_client
+from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
 
 REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration", "id")
 ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events")
 CLIENT_TITLES = ("client", "requests", "failed", "total duration")
+KEY_TITLES = ("key", "requests", *TOKEN_KINDS)
 
 
-def format_overview(summary: RequestSummary, since: float) -> list[str]:
+def format_overview(summary: RequestSummary, since: float, limit: int) -> list[str]:
     lines = [f"requests since {_format_moment(since)}: {summary.count}, failed: {summary.failed_count}"]
     tables = (
         ("Failed", REQUEST_TITLES, list(map(_format_request_row, summary.failed))),
         ("Slowest", REQUEST_TITLES, list(map(_format_request_row, summary.slowest))),
         ("Busiest clients", CLIENT_TITLES, list(map(_format_client_row, summary.clients))),
+        ("Tokens by key", KEY_TITLES, list(map(_format_key_row, summary.keys[:limit]))),
     )
     for heading, titles, rows in tables:
         if rows:
             lines += ["", f"{heading}:", *format_table(titles, rows)]
+    if len(summary.keys) > limit:
+        lines.append(f"{len(summary.keys)} keys have used tokens; -n shows more of them")
     return lines
+
+
+def describe_gap(gap: LogGap) -> str:
+    period = f"{_format_moment(gap.since)} to {_format_moment(gap.until)}"
+    return f"the access log of {gap.node} does not cover {period}, so the sums may be too low: {gap.reason}"
 
 
 def format_matches(summary: RequestSummary) -> list[str]:
@@ -37,11 +47,10 @@ def format_matches(summary: RequestSummary) -> list[str]:
 
 
 def _describe_request(request: LoggedRequest) -> list[str]:
-    tokens = {"prompt": request.prompt_tokens, "completion": request.completion_tokens}
     facts = {
         "id": request.id,
         "time": f"{_format_moment(request.time)}, at the relay of {request.node}",
-        "client": name_client(request.address, request.key),
+        "client": _name_client(request),
         "request": f"{request.method} {request.api}, {format_bytes(request.size)}",
         "model": request.model,
         "result": _describe_result(request),
@@ -49,7 +58,7 @@ def _describe_request(request: LoggedRequest) -> list[str]:
         "wait": _format_time(request.wait_s),
         "TTFT": _format_time(request.ttft_s),
         "duration": _format_time(request.duration_s),
-        "tokens": ", ".join(f"{count} {kind}" for kind, count in tokens.items() if count is not None),
+        "tokens": _describe_tokens(request),
         "finish reason": request.finish_reason,
         "traceparent": request.traceparent,
     }
@@ -62,8 +71,7 @@ def _describe_request(request: LoggedRequest) -> list[str]:
 def _format_request_row(request: LoggedRequest) -> Sequence[object]:
     rank = _name_ranks(request.attempts[-1]) if request.attempts else ""
     times = map(_format_time, (request.wait_s, request.ttft_s, request.duration_s))
-    client = name_client(request.address, request.key)
-    return _format_moment(request.time), client, _describe_result(request), rank, *times, request.id
+    return _format_moment(request.time), _name_client(request), _describe_result(request), rank, *times, request.id
 
 
 def _format_attempt_row(number: int, attempt: LoggedAttempt) -> Sequence[object]:
@@ -73,7 +81,32 @@ def _format_attempt_row(number: int, attempt: LoggedAttempt) -> Sequence[object]
 
 
 def _format_client_row(usage: ClientUsage) -> Sequence[object]:
-    return name_client(usage.address, usage.key), usage.requests, usage.failed, _format_time(usage.duration_s)
+    return _name_client(usage), usage.requests, usage.failed, _format_time(usage.duration_s)
+
+
+def _name_client(source: LoggedRequest | ClientUsage) -> str:
+    return name_client(source.address, source.key_name or source.key)
+
+
+def _format_key_row(usage: KeyUsage) -> Sequence[object]:
+    sums = zip(TOKEN_KINDS, (usage.prompt_tokens, usage.cached_tokens, usage.completion_tokens), strict=True)
+    cells = (_format_sum(tokens, usage.uncounted_requests.get(kind, 0)) for kind, tokens in sums)
+    return usage.key_name or "(no key)", usage.requests, *cells
+
+
+def _format_sum(tokens: int | None, uncounted: int) -> str:
+    if tokens is None:
+        return "unknown"
+    if not uncounted:
+        return str(tokens)
+    return f"{tokens} (unknown for {uncounted} request{'s' if uncounted > 1 else ''})"
+
+
+def _describe_tokens(request: LoggedRequest) -> str:
+    if not uses_tokens(request.method, request.api, request.outcome, request.attempts):
+        return ""
+    counts = zip(TOKEN_KINDS, (request.prompt_tokens, request.cached_tokens, request.completion_tokens), strict=True)
+    return ", ".join(f"{kind} unknown" if count is None else f"{count} {kind}" for kind, count in counts)
 
 
 def _describe_result(request: LoggedRequest) -> str:

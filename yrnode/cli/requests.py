@@ -16,13 +16,13 @@ from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonLocation, locate_daemon
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
-from yrnode.cli.request_text import format_matches, format_overview
+from yrnode.cli.request_text import describe_gap, format_matches, format_overview
 from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
-from yrnode.model.request_summary import RequestSummary
+from yrnode.model.request_summary import LogGap, RequestSummary
 from yrnode.programs.known_secrets import list_running_secrets
 from yrnode.relay.protocol import access_log
 from yrnode.relay.protocol.request_id import clean_name
@@ -42,13 +42,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--since", type=parse_moment, metavar="TIME", help=since)
     parser.add_argument("--until", type=parse_moment, metavar="TIME", help="the end, in the same form (default: now)")
     parser.add_argument("--client", type=_parse_name, metavar="ADDRESS", help="only the requests from this address")
+    parser.add_argument("--key", type=_parse_name, metavar="NAME", help="only the requests with this API key")
     limit = f"the length of each list (default: {DEFAULT_LIMIT})"
     parser.add_argument("-n", type=parse_count, default=DEFAULT_LIMIT, metavar="N", help=limit)
     query = "for other nodes: search only this node's log, with -o json"
     parser.add_argument("--query", type=_parse_query, metavar="JSON", help=query)
     parser.epilog = (
-        "Without an ID, it lists the failed requests, the slowest ones, and the busiest clients. A request appears "
-        "when it has ended. Other nodes are reached only with the certificates of etcd.tls."
+        "Without an ID, it lists the failed requests, the slowest ones, the busiest clients, and the tokens of each "
+        "API key. A request appears when it has ended. Other nodes are reached only with the certificates of "
+        "etcd.tls."
     )
 
 
@@ -62,7 +64,8 @@ def run(args: argparse.Namespace) -> int:
     for node, error in summary.missing_nodes.items():
         print_warnings([f"the requests of {node} are missing: {error}"])
     if not query.id:
-        print_result(args, asdict(summary), format_overview(summary, query.since))
+        print_warnings(map(describe_gap, summary.gaps[: query.limit]))
+        print_result(args, asdict(summary), format_overview(summary, query.since, query.limit))
         return 1 if summary.missing_nodes else 0
     if not summary.count:
         raise CommandFailed(f"request {query.id} is not in the access log; it may still run, or be too old")
@@ -91,7 +94,7 @@ def _build_query(args: argparse.Namespace) -> RequestQuery:
         since = 0.0 if args.id else max(0.0, min(until, time.time()) - DEFAULT_WINDOW_S)
     if since > until:
         raise UsageError("requests: --since is after --until")
-    return RequestQuery(args.n, args.id or "", args.client or "", since, until)
+    return RequestQuery(args.n, args.id or "", args.client or "", since, until, args.key or "")
 
 
 def _search_relays(args: argparse.Namespace, query: RequestQuery) -> list[RequestSummary]:
@@ -157,4 +160,16 @@ def _search_other_node(cluster: Cluster, node: str, query: RequestQuery) -> Requ
         [summary] = map(_SUMMARY.validate_python, entries)
     except ValueError:
         raise PeerError(node, "its response is invalid; run the command there") from None
+    return summary if "keys" in entries[0] else _adapt_earlier_summary(summary, node, query)
+
+
+# Delete in 0.8.0
+def _adapt_earlier_summary(summary: RequestSummary, node: str, query: RequestQuery) -> RequestSummary:
+    """Complete the summary of a node with 0.6.0, which ignores a query's key and sums no tokens."""
+    if query.key:
+        raise PeerError(node, "its yrnode is too old to select by key; upgrade it")
+    if summary.count:
+        summary.gaps = [
+            LogGap(node, query.since, min(query.until, time.time()), "its yrnode is too old to sum tokens")
+        ]
     return summary

@@ -11,8 +11,9 @@ from typing import Any
 
 from aiohttp import web
 
-from yrnode.fake_vllm.exchanges import CLIENT_BODY, EXCHANGE, RESUMPTION
-from yrnode.fake_vllm.frontend import Frontend, PendingRequest
+from yrnode.fake_vllm.exchanges import CACHED_TOKENS, CLIENT_BODY, EXCHANGE, RESUMPTION
+from yrnode.fake_vllm.frontend import Frontend
+from yrnode.fake_vllm.metered_outputs import MeteredOutputs
 from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
 from yrnode.fake_vllm.replies import (
     ChatReply,
@@ -128,9 +129,11 @@ class Completions:
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
         if ERROR_MARK in prompt:
             raise BadRequest(f"cannot process {ERROR_MARK}", "InternalServerError", 500)
+        prefill_hits = None
         if exchange := request.get(EXCHANGE):
             changes = exchange.add_sequence(request_id, tokens)
             body["kv_transfer_params"] = changes.params or body.get("kv_transfer_params")
+            prefill_hits = changes.cache_counts.get(CACHED_TOKENS)
             if changes.is_prompt_only:
                 body["stream"] = False
                 max_tokens = 1
@@ -154,15 +157,18 @@ class Completions:
             raise BadRequest(str(error)) from None
         if message["awaits_transfer"] and not message["crash"]:
             self._transfers.start_fetch(pending.engine, request_id, transfer)
+        outputs = MeteredOutputs(pending, len(earlier), prefill_hits, is_transferred=bool(message["awaits_transfer"]))
+        if self._journal:
+            outputs.attach_meter(request, journal)
         try:
             if body.get("stream"):
                 if journal and journal.is_marked and not earlier:
                     journal.set_prompt(tokens)
-                return await self._stream(request, pending, reply, journal, earlier)
+                return await self._stream(request, outputs, reply, journal, earlier)
             texts = []
             reason = None
             while reason is None:
-                text, reason = await read_output(pending)
+                text, reason = await outputs.read()
                 texts.append(text)
             if reason == "error":
                 raise BadRequest("Internal server error", "InternalServerError", 500)
@@ -172,19 +178,20 @@ class Completions:
                 place = self._transfers.describe_blocks(request_id, len(tokens))
             # vLLM's metrics do not count an interrupted request as an error.
             is_cut = journal and reason == "abort" and not (exchange and exchange.interruption)
-            return web.json_response({**response, "kv_transfer_params": place}, status=503 if is_cut else 200)
+            response["kv_transfer_params"] = place
+            return web.json_response(response, status=503 if is_cut else 200, headers=outputs.build_headers())
         finally:
             self._frontend.abort_request(request_id, pending)
 
     async def _stream(
-        self, request: web.Request, pending: PendingRequest, reply: ReplyFormat, journal: Any, earlier: list[str]
+        self, request: web.Request, outputs: MeteredOutputs, reply: ReplyFormat, journal: Any, earlier: list[str]
     ) -> web.StreamResponse:
         """Stream a response as server-sent events.
 
         In the `journal`, the tokens of a step are the bytes of its text.
         """
         # If the engine dies before the first token, the client still gets status 500.
-        text, reason = await read_output(pending)
+        text, reason = await outputs.read()
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
         texts = list(earlier)
@@ -193,7 +200,8 @@ class Completions:
             if EXCHANGE in request and request[EXCHANGE].interruption:
                 return
             for event in events:
-                await response.write(journal.mark(event) if journal else event)
+                marked = journal.mark(event) if journal else event
+                await response.write(outputs.take_mark() + marked)
 
         async def send_step(text: str, reason: str | None) -> None:
             if text:
@@ -211,7 +219,7 @@ class Completions:
             await send_events(*reply.format_beginning(), *(reply.format_step(replayed, None) for replayed in earlier))
             await send_step(text, reason)
             while not reason:
-                text, reason = await read_output(pending)
+                text, reason = await outputs.read()
                 await send_step(text, reason)
             await send_events(*reply.format_end("".join(texts), reason, len(texts)))
         except RuntimeError as error:
@@ -235,13 +243,6 @@ async def read_body(options: VllmOptions, request: web.Request) -> dict[str, Any
     if body["model"] not in options.served_model_name:
         raise BadRequest(f"The model `{body['model']}` does not exist.", "NotFoundError", 404, "model")
     return body
-
-
-async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
-    output = await pending.outputs.get()
-    if isinstance(output, Exception):
-        raise output
-    return output
 
 
 def _check_tool_choice(options: VllmOptions, body: dict[str, Any]) -> None:

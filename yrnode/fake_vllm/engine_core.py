@@ -266,12 +266,14 @@ class EngineCore:
             for link in (*self._workers, *self._remote_workers):
                 link.send({"op": "save", "blocks": blocks})
         if step or outputs or has_new_requests:
-            self._publish([[r.id, "!" if effect == "garbage" else text, reason] for r, text, reason in outputs])
+            texts = [[r.id, "!" if effect == "garbage" else text, reason] for r, text, reason in outputs]
+            self._publish(texts, {request.id: request.cached_tokens for request, _, _ in outputs})
 
-    def _publish(self, outputs: list[list[str | None]]) -> None:
+    def _publish(self, outputs: list[list[str | None]], cached: dict[str, int] | None = None) -> None:
         scheduler = self._scheduler
         held = {key: len(scheduler.held[key][0].tokens) for key, _, _ in outputs if key in scheduler.held}
-        self._send_to_frontend({"op": "outputs", "outputs": outputs, "held": held, "stats": scheduler.build_stats()})
+        message = {"op": "outputs", "outputs": outputs, "held": held, "cached": cached or {}}
+        self._send_to_frontend({**message, "stats": scheduler.build_stats()})
 
     def report_death(self) -> None:
         self._send_to_frontend({"op": "dead"})

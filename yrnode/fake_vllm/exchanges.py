@@ -17,6 +17,7 @@ from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.transfers import Transfers
 
 RESUMPTION = "yrnode_resumption"
+CACHED_TOKENS = "num_cached_tokens"
 EXCHANGE: web.RequestKey[Any] = web.RequestKey("exchange")
 CLIENT_BODY = web.RequestKey("client_body", bytes)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -95,10 +96,12 @@ class FakeExchanges:
         await response.write(marks.format_mark(marks.INTERRUPT, reason.encode()))
         return response
 
-    def _record_output(self, request_id: str, text: str, held_tokens: int) -> None:
+    def _record_output(self, request_id: str, text: str, held_tokens: int, cached_tokens: int) -> None:
         if exchange := self._package.exchange.BY_REQUEST_ID.get(request_id):
             place = self._transfers.describe_blocks(request_id, held_tokens) if held_tokens else None
-            exchange.record_output(request_id, self._package.exchange.SequenceOutput(bool(text), params=place))
+            counts = {CACHED_TOKENS: cached_tokens}
+            output = self._package.exchange.SequenceOutput(bool(text), params=place, cache_counts=counts)
+            exchange.record_output(request_id, output)
 
     async def describe(self, request_ids: list[str]) -> dict[str, Any]:
         engine = self._package.engine

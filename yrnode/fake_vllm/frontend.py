@@ -31,6 +31,7 @@ class PendingRequest:
     prompt_tokens: int
     max_tokens: int
     started: bool = False
+    cached_tokens: int = 0
     waiting_since: float = field(default_factory=time.monotonic)
     outputs: asyncio.Queue[tuple[str, str | None] | Exception] = field(default_factory=asyncio.Queue)
     """Texts with a finish reason, or the exception that ends the request."""
@@ -71,10 +72,10 @@ class Frontend:
         self.engines: list[EngineConnection] = []
         self.is_dead = False
         self.is_stopping = False
-        self.on_output: Callable[[str, str, int], None] | None = None
+        self.on_output: Callable[[str, str, int, int], None] | None = None
         """A callback for each output, also of an aborted request.
 
-        It gets the request's ID, the text, and the length of the prompt if its blocks are now held.
+        It gets the request's ID, the text, the length of the prompt if its blocks are now held, and its cache hits.
         """
         self._options = options
         self._on_engine_death = on_engine_death
@@ -126,14 +127,16 @@ class Frontend:
         generated_tokens = 0
         errors = 0
         for request_id, text, reason in message["outputs"]:
+            cached_tokens = message["cached"].get(request_id, 0)
             if self.on_output:
-                self.on_output(request_id, text, message["held"].get(request_id, 0))
+                self.on_output(request_id, text, message["held"].get(request_id, 0), cached_tokens)
             pending = engine.pending_requests.get(request_id)
             if pending is None:
                 continue
             errors += reason == "error"
             if (text or reason == "error") and not pending.started:
                 pending.started = True
+                pending.cached_tokens = cached_tokens
                 engine.metrics.observe("time_to_first_token_seconds", pending.end_wait())
                 prompt_tokens += pending.prompt_tokens if text else 0
             elif text:
@@ -211,3 +214,10 @@ class Frontend:
             for pending in engine.pending_requests.values():
                 pending.outputs.put_nowait(output)
             engine.pending_requests.clear()
+
+
+async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
+    output = await pending.outputs.get()
+    if isinstance(output, Exception):
+        raise output
+    return output

@@ -13,8 +13,8 @@ from typing import Any
 
 from aiohttp import web
 
-from yrnode.fake_vllm.completions import CRASH_MARK, STUCK_MARK, BadRequest, read_body, read_output, tokenize
-from yrnode.fake_vllm.frontend import Frontend
+from yrnode.fake_vllm.completions import CRASH_MARK, STUCK_MARK, BadRequest, read_body, tokenize
+from yrnode.fake_vllm.frontend import Frontend, read_output
 from yrnode.fake_vllm.options import VllmOptions
 
 _RESULTS = {

@@ -41,6 +41,7 @@ class EngineRequest:
     answer: Sequence[str] = ()
     """The first output tokens, if the prompt has an evident continuation."""
     is_transferred: bool = False
+    cached_tokens: int = 0
     waits_for_cache: bool = False
     """Whether the request waits forever for blocks of the external cache."""
     computed: int = 0
@@ -232,6 +233,7 @@ class Scheduler:
             request.full_blocks += loaded
         request.computed = total - 1 if request.is_transferred else request.full_blocks * size
         request.saved_blocks = request.full_blocks
+        request.cached_tokens = request.computed
         if request.full_blocks and self.has_wrong_blocks:
             request.answer = ()
 

@@ -1,7 +1,7 @@
 """What `yrnode requests` prints. The keys of a request are those of the relay's record that users can rely on."""
 
 from yrnode.interface.doc import Doc
-from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
+from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, REFUSED, REJECTED
 
 _OUTCOME = Doc(
@@ -26,7 +26,8 @@ REQUEST_KEYS: dict[type, dict[str, Doc]] = {
         "id": Doc("the `X-Request-Id` of the response"),
         "time": Doc("the arrival, as Unix time"),
         "address": Doc("the client's IP address"),
-        "key": Doc("the position of its API key in the cluster file, beginning with 1"),
+        "key": Doc("the position of its API key in the cluster file, beginning with 1; null for a named key"),
+        "key_name": Doc("the name of its API key; empty without a valid one"),
         "traceparent": Doc("the request's header, if it is valid"),
         "method": Doc("the HTTP method"),
         "api": Doc("the path, without its query"),
@@ -39,18 +40,34 @@ REQUEST_KEYS: dict[type, dict[str, Doc]] = {
         "wait_s": Doc("the time in the relay, in which no rank had the request"),
         "ttft_s": Doc("the time to the first event of a stream"),
         "duration_s": Doc("the time to the end of the response"),
-        "prompt_tokens": Doc("from the response's `usage`, if it has one"),
-        "completion_tokens": Doc("from the response's `usage`, if it has one"),
+        "prompt_tokens": Doc("the tokens of its prompts, including the cached ones; null if unknown"),
+        "cached_tokens": Doc("how many of them came from a cache; null if unknown"),
+        "completion_tokens": Doc("the generated tokens; null if unknown"),
         "finish_reason": Doc("from the response"),
         "attempts": Doc("the attempts; of very many, the first and the last ones"),
         "node": Doc("the node of its relay"),
     },
     ClientUsage: {
         "address": Doc("the client's IP address"),
-        "key": Doc("the position of its API key"),
+        "key": Doc("the position of its API key in the cluster file"),
+        "key_name": Doc("the name of its API key"),
         "requests": Doc("the number of its requests"),
         "failed": Doc("how many of them were rejected, refused or lost"),
         "duration_s": Doc("the sum of their durations"),
+    },
+    KeyUsage: {
+        "key_name": Doc("the name of the API key; empty for the requests without one"),
+        "requests": Doc("the number of its inference requests that have used tokens"),
+        "prompt_tokens": Doc("the sum of the known counts, or null if none is known"),
+        "cached_tokens": Doc("the same for the part of the prompts that came from a cache"),
+        "completion_tokens": Doc("the same for the generated tokens"),
+        "uncounted_requests": Doc("for `prompt`, `cached` and `completion`: how many requests the sum lacks, if any"),
+    },
+    LogGap: {
+        "node": Doc("the node of the relay"),
+        "since": Doc("the beginning, as Unix time"),
+        "until": Doc("the end, as Unix time"),
+        "reason": Doc("why requests are missing"),
     },
     RequestSummary: {
         "count": Doc("the number of requests"),
@@ -59,6 +76,8 @@ REQUEST_KEYS: dict[type, dict[str, Doc]] = {
         "failed": Doc("the latest failed ones, server errors first"),
         "slowest": Doc("those with the longest duration"),
         "clients": Doc("the clients with the most requests"),
+        "keys": Doc("all API keys that have used tokens, beginning with the one that has used the most"),
+        "gaps": Doc("the parts of the period that a log does not cover, so that the sums may be too low"),
         "missing_nodes": Doc("why a node's log was not read"),
     },
 }

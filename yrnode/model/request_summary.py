@@ -45,6 +45,8 @@ class LoggedRequest:
     completion_tokens: int | None
     finish_reason: str
     attempts: list[LoggedAttempt]
+    key_name: str = ""
+    cached_tokens: int | None = None
     node: str = ""
 
 
@@ -57,11 +59,34 @@ class ClientUsage:
     requests: int
     failed: int
     duration_s: float
+    key_name: str = ""
+
+
+@dataclass
+class KeyUsage:
+    """The requests of one API key that have used tokens, in sum."""
+
+    key_name: str
+    requests: int
+    prompt_tokens: int | None
+    cached_tokens: int | None
+    completion_tokens: int | None
+    uncounted_requests: dict[str, int]
+
+
+@dataclass
+class LogGap:
+    """A time for which the access log of a node lacks requests."""
+
+    node: str
+    since: float
+    until: float
+    reason: str
 
 
 @dataclass
 class RequestSummary:
-    """The requests of all relays that match the arguments. Each list has at most `-n` items."""
+    """The requests of all relays that match the arguments. Each list but `keys` and `gaps` has at most `-n` items."""
 
     count: int = 0
     failed_count: int = 0
@@ -69,4 +94,6 @@ class RequestSummary:
     failed: list[LoggedRequest] = field(default_factory=list)
     slowest: list[LoggedRequest] = field(default_factory=list)
     clients: list[ClientUsage] = field(default_factory=list)
+    keys: list[KeyUsage] = field(default_factory=list)
+    gaps: list[LogGap] = field(default_factory=list)
     missing_nodes: dict[str, str] = field(default_factory=dict)

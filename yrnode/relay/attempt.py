@@ -15,6 +15,7 @@ from http import HTTPStatus
 import aiohttp
 from aiohttp import web
 
+from yrnode.injected.middleware import marks
 from yrnode.injected.middleware.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.backoff import parse_retry_after
 from yrnode.relay.client import RelayClient
@@ -232,6 +233,8 @@ class RelayAttempt:
             return AttemptOutcome.NOT_STORED
         if status == HTTPStatus.NOT_FOUND and not (self.is_direct or self._context.balancer.table.has_custom_router):
             require_carried_path(self._context.balancer.table, client.demand)
+        if counts := upstream.headers.get(marks.USAGE_HEADER):
+            client.trace.record_rank_counts(counts.encode(errors="replace"))
         body = await self._hold_body(upstream)
         answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
         if is_retriable(status):

@@ -65,7 +65,7 @@ class RelayClient:
         self._has_upstream_headers = False
         self.is_complete = False
         """Whether the next write may end the response, or a write has ended it."""
-        self.steps = bytearray()
+        self.steps = self.trace.steps = bytearray()
         """The step marks of all events that the client has received, each after a comma."""
         self.writes = 0
         self.events = 0

@@ -26,6 +26,7 @@ from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, REJEC
 from yrnode.relay.protocol.sample import RecordSampler
 from yrnode.relay.protocol.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.protocol.tls import RenewableContext
+from yrnode.relay.protocol.token_usage import UsageTotals
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
@@ -63,6 +64,7 @@ class RelayContext:
     answers: RankAnswers = field(default_factory=RankAnswers)
     log: RequestLog = field(default_factory=RequestLog)
     latencies: LatencyTotals = field(default_factory=LatencyTotals)
+    usage: UsageTotals = field(default_factory=UsageTotals)
     sampler: RecordSampler = field(default_factory=RecordSampler)
     running: set[RequestTrace] = field(default_factory=set)
     """The inference requests whose records have not ended."""
@@ -117,11 +119,13 @@ class RelayContext:
         """Complete the record of an ended request, and add it to the logs, the counters and the daemon's sample."""
         trace = get_trace(request)
         self.running.discard(trace)
-        record = trace.finish()
+        record = trace.finish(has_stages=self.balancer.table.has_stages)
         self.log.add(record, is_routine=trace.is_routine)
         if is_test_request(request):
             return
         self._count_outcome(record)
+        if trace.uses_tokens and not trace.is_routine:
+            self.usage.add(record, self.balancer.table.models.values())
         if record.is_inference or _is_from_client(request):
             self.errors += record.is_error
             self.latencies.add(record, self.balancer.table.models.values())
@@ -158,6 +162,7 @@ class RelayContext:
             "samples": self.sampler.take_samples(),
             "running": describe_running(self.running),
             "latencies": self.latencies.build_report(),
+            "usage": self.usage.build_report(),
         }
 
 

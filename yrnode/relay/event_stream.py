@@ -156,6 +156,9 @@ class EventStreamReader:
         if not block.startswith(marks.PREFIX):
             return
         word, _, argument = block[_MARK_AT:].partition(b" ")
+        if word == marks.USAGE:
+            self._client.trace.record_rank_counts(argument)
+            return
         text = argument.decode(errors="replace")
         if word == marks.INVALID:
             raise InvalidRequestError("invalid_request", text)

@@ -84,6 +84,7 @@ class EntryGuard:
         forwarded = request.headers.getall("X-Forwarded-For", [])
         trace.record.address = self._gateways.find_client(request.remote or "", forwarded)
         trace.record.key = key.position
+        trace.record.key_name = key.name
         trace.offered_keys = keys
         trace.is_routine = trace.is_test or self._is_health_check(request) or self._has_node_secret(request)
 

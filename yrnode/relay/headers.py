@@ -6,12 +6,15 @@ from collections.abc import Mapping
 
 from aiohttp import web
 
+from yrnode.injected.middleware.marks import USAGE_HEADER
+
 MAX_HEADER_BYTES = 1 << 16
 """The size limit for one header. Tokens and cookies of a gateway exceed aiohttp's default of 8 kB."""
 _HOP_BY_HOP = frozenset(
     (
         *("connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "expect", "content-length"),
         *("proxy-authorization", "proxy-authenticate", "proxy-connection"),
+        USAGE_HEADER,
     )
 )
 

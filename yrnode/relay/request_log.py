@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 import time
 from collections import Counter
 from http import HTTPStatus
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from pydantic_core import to_json
 
-from yrnode.relay.protocol.access_log import append_lines
+from yrnode.relay.protocol.access_log import MISSED_KEY, MissedLines, append_lines
 from yrnode.relay.protocol.line_writer import LineWriter, open_output
 from yrnode.relay.protocol.messages import AccessLogSettings, DroppedLines
 from yrnode.relay.protocol.request_id import shorten_id
@@ -39,6 +40,9 @@ class RequestLog:
         self._access_log = LineWriter(self._append_to_access_log, ACCESS_BATCH_S)
         self._output = open_output(sys.stdout.fileno())
         self._flood_lines = 0
+        self._missed: MissedLines | None = None
+        """The requests that could not be logged, until the next line reports them."""
+        self._missed_lock = threading.Lock()
         self._backlog_ends_at: dict[str, float] = {}
         """The rate limit's state: for each error code, when its lines so far would end at `LINES_PER_S`."""
         self._omitted: Counter[str] = Counter()
@@ -50,21 +54,42 @@ class RequestLog:
     def add(self, record: RequestRecord, *, is_routine: bool = False) -> None:
         """Log an ended request. `is_routine` keeps a health check or yrnode's own request out of the access log."""
         is_over_limit = bool(record.code) and not self._print_failure(record)
-        if is_routine or not self._settings["max_bytes"]:
+        if is_routine:
             return
         if is_over_limit and record.status in _NOT_ADMITTED:
-            self._flood_lines += 1
-        else:
-            self._access_log.add(record)
+            self._flood_lines += bool(self._settings["max_bytes"])
+        elif not (self._settings["max_bytes"] and self._access_log.add(record)):
+            self._record_missed(MissedLines(1, record.time, record.time))
 
     def report_drops(self) -> DroppedLines:
         return DroppedLines(flood=self._flood_lines, disk=self._access_log.dropped, error=self._access_log.error)
 
     def _append_to_access_log(self, records: list[RequestRecord]) -> None:
         settings = self._settings
-        if settings["max_bytes"]:
-            data = b"".join(map(_encode_line, records))
-            append_lines(Path(settings["directory"]), settings["max_bytes"], data)
+        lines = list(map(_encode_line, records))
+        with self._missed_lock:
+            earlier, self._missed = self._missed, None
+        if earlier:
+            lines[0] = b'%s,"%s":%s}\n' % (
+                lines[0].removesuffix(b"}\n"),
+                MISSED_KEY.encode(),
+                to_json(tuple(earlier)),
+            )
+        is_written = False
+        try:
+            if settings["max_bytes"]:
+                append_lines(Path(settings["directory"]), settings["max_bytes"], b"".join(lines))
+                is_written = True
+        finally:
+            if not is_written:
+                times = [record.time for record in records]
+                self._record_missed(earlier, MissedLines(len(times), min(times), max(times)))
+
+    def _record_missed(self, *added: MissedLines | None) -> None:
+        """Add to the requests that the log lacks. Both threads call this."""
+        with self._missed_lock:
+            counts, beginnings, ends = zip(*filter(None, (self._missed, *added)), strict=True)
+            self._missed = MissedLines(sum(counts), min(beginnings), max(ends))
 
     def _print_failure(self, record: RequestRecord) -> bool:
         """Log a lost or refused request unless the rate limit is exceeded, and return whether it was logged.

@@ -14,6 +14,8 @@ from aiohttp import web
 
 from yrnode.relay.protocol.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
 from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.token_usage import uses_tokens
+from yrnode.relay.response_tokens import TokenCounts, combine_counts, parse_rank_counts
 
 MAX_ATTEMPTS = 16
 """The most attempts that a record keeps: the first and the last ones. An outage may cause hundreds."""
@@ -23,9 +25,6 @@ MIN_KEY_LENGTH = 8
 """The length from which an API key is redacted in a record. A shorter one may be part of a name by chance."""
 TAIL_BYTES = 2048
 """How much of the end of each write is kept for `read_response_end`."""
-# Inside a JSON string, the closing quote of these names would be escaped.
-_PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})\b')
-_COMPLETION_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})\b')
 _FINISH_REASON = re.compile(
     rb'"(?:finish|stop)_reason": ?"(stop|length|tool_calls|content_filter|abort|error|repetition'
     rb'|end_turn|max_tokens|stop_sequence|tool_use)"'
@@ -53,6 +52,13 @@ class RequestTrace:
         self.is_routine = False
         """Whether this is a health check or a request of yrnode itself, which the access log omits."""
         self.offered_keys: Sequence[str] = ()
+        self.steps = bytearray()
+        """The step marks that the client has received. The last one has the number of completion tokens."""
+        self.uses_tokens = False
+        """Whether the ended request counts as usage."""
+        self._rank_counts = b""
+        self._counted_steps = 0
+        self._counted_attempt: AttemptRecord | None = None
         self._is_id_final = bool(own_id)
         self._arrived_at = time.monotonic()
         self._waiting_since_s: float | None = None
@@ -100,6 +106,12 @@ class RequestTrace:
             if record.ttft_s is None:
                 record.ttft_s = age_s
 
+    def record_rank_counts(self, text: bytes) -> None:
+        """Record the tokens that the rank of the running attempt has reported. They replace all earlier ones."""
+        self._rank_counts = text
+        self._counted_steps = len(self.steps)
+        self._counted_attempt = self.record.attempts[-1]
+
     def record_headers(self, status: int, headers: Mapping[str, str]) -> None:
         """Record the response's status and ID. An ID from a rank or a router is kept, because their logs have it."""
         if not self._is_id_final:
@@ -125,17 +137,34 @@ class RequestTrace:
             _redact_key(record, key)
         return record
 
-    def finish(self) -> RequestRecord:
-        """Return the complete record."""
+    def finish(self, *, has_stages: bool = False) -> RequestRecord:
+        """Return the complete record. `has_stages`: the cluster has prefill and decode."""
         record = self.record
         record.duration_s = self.age_s
         self._end_wait(record.duration_s)
         record.events += sum(attempt.events for attempt in record.attempts)
+        tail = b""
         if record.outcome == COMPLETED:
-            read_response_end(b"".join(self._last_writes), record)
+            tail = b"".join(self._last_writes)
+            read_response_end(tail, record)
+        self.uses_tokens = uses_tokens(record.method, record.api, record.outcome, record.attempts)
+        if self.uses_tokens and record.attempts:
+            hides_prefill = has_stages and not record.attempts[-1].rank
+            counts = combine_counts(self._read_rank_counts(), tail, record.api, hides_prefill=hides_prefill)
+            record.prompt_tokens, record.cached_tokens, record.completion_tokens = counts
         for key in self.offered_keys:
             _redact_key(record, key)
         return record
+
+    def _read_rank_counts(self) -> TokenCounts:
+        """Return the last counts of a rank. If another one has sent later output, only the prompt's still holds."""
+        counts = parse_rank_counts(self._rank_counts, self.steps[self._counted_steps :])
+        for attempt in reversed(self.record.attempts):
+            if attempt is self._counted_attempt:
+                break
+            if attempt.events or attempt.outcome == COMPLETED:
+                return TokenCounts(counts.prompt)
+        return counts
 
     def _end_wait(self, age_s: float) -> None:
         if self._waiting_since_s is not None:
@@ -174,14 +203,10 @@ def classify_status(status: int) -> str:
 
 
 def read_response_end(tail: bytes, record: RequestRecord) -> None:
-    """Add the token counts and the finish reason to the record, from the last bytes of a response of any API.
+    """Add the finish reason to the record, from the last bytes of a response of any API.
 
     The response is not parsed.
     """
-    if counts := _PROMPT_TOKENS.findall(tail):
-        record.prompt_tokens = int(counts[-1])
-    if counts := _COMPLETION_TOKENS.findall(tail):
-        record.completion_tokens = int(counts[-1])
     if reasons := _FINISH_REASON.findall(tail):
         record.finish_reason = reasons[-1].decode()
     if not record.is_stream:

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 import aiohttp
 from yarl import URL
 
-from yrnode.injected.middleware import handoffs, sent_streams
+from yrnode.injected.middleware import handoffs, marks, sent_streams
 from yrnode.injected.middleware.stalls import NAME_HEADER
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
@@ -114,6 +114,8 @@ class Upstream:
         # Another router may hide why a rank has ended the attempt.
         if client.may_repeat and chosen.group:
             headers.append((NAME_HEADER, f"{client.fingerprint} {client.short_id}"))
+        if client.may_repeat:
+            headers.append((marks.USAGE_HEADER, "1"))
         if self.stream_id:
             headers.append((sent_streams.ID_HEADER, self.stream_id))
         headers = client.access.authorize(headers, chosen.group, client.demand.model)

@@ -50,6 +50,7 @@ from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.spares.automatic import find_unavailability
 from yrnode.relay.protocol.latencies import LatencyHistogram
+from yrnode.relay.protocol.token_usage import UsageRow
 from yrnode.telemetry.needed_actions import NeededAction, list_needed_actions
 
 MAX_PENDING_KEYS = 10
@@ -176,6 +177,15 @@ COUNTERS = {
     "relay_dropped_log_lines": (
         "reason",
         "Requests that are missing from the access log of this node's relay, because of a flood or of the disk.",
+    ),
+    "key_requests": ("key model", "Inference requests that have used tokens at this node's relay, by API key."),
+    "key_tokens": (
+        "key model kind",
+        "Tokens of these requests: prompt, cached or completion. The cached ones are a part of the prompt's.",
+    ),
+    "key_uncounted_requests": (
+        "key model kind",
+        "Requests that are missing from `yrnode_key_tokens_total`, because this kind of their tokens is unknown.",
     ),
     "relay_refusals": ("reason", "Requests that this node's relay has rejected, by error code."),
     "relay_requests": (
@@ -377,6 +387,16 @@ class Gauges:
             if family := self._histograms.get(f"relay_{latency}_seconds"):
                 sum_s = sum(part["sum_s"] for part in parts)
                 family.add_metric([self._node, *labels], list(zip(bounds, counts, strict=True)), sum_s)
+
+    def set_usage(self, rows: Iterable[UsageRow]) -> None:
+        for row in rows:
+            self.set("key_requests", row.requests, row.key, row.model)
+            for kind, tokens, uncounted in row.list_kinds():
+                # A sum of unknown counts must not look like 0.
+                if uncounted < row.requests:
+                    self.set("key_tokens", tokens, row.key, row.model, kind)
+                if uncounted:
+                    self.set("key_uncounted_requests", uncounted, row.key, row.model, kind)
 
     def set_daemon(self, certificate_expiries: Mapping[Path, float]) -> None:
         daemon = psutil.Process()

@@ -121,6 +121,7 @@ class Metrics:
             self._certificate_lane.submit(self._read_certificates)
         gauges.set_cache(self.cache_history, snapshot)
         gauges.set_latencies(self.clients.list_histograms())
+        gauges.set_usage(self.clients.list_usage())
         return [*self._registry.collect(), *gauges.list_families()]
 
     def _read_certificates(self) -> None:

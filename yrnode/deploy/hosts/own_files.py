@@ -69,7 +69,7 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     """Return the patterns for the node's logs and stored data."""
     own = get_node_directories(cluster, node)
     components = _match_components(cluster)
-    access_files = "|".join(map(re.escape, (access_log.FILE, access_log.MARK_FILE)))
+    access_files = "|".join(map(re.escape, (access_log.FILE, access_log.FIRST_LINE_FILE, access_log.MARK_FILE)))
     return [
         OwnEntries(own.log_dir / access_log.DIRECTORY, access_files, is_own_directory=True),
         OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),

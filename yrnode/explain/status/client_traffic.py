@@ -13,6 +13,7 @@ from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.protocol.latencies import LatencyHistogram, LatencyReport
 from yrnode.relay.protocol.messages import RelayReport
 from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.token_usage import UsageRow, join_rows
 
 
 @dataclass
@@ -23,6 +24,7 @@ class ClientHistory:
     _total: Flow = field(default_factory=Flow)
     _read_at: float | None = None
     _latencies: Sequence[LatencyReport] = ()
+    _usage: Sequence[Sequence[UsageRow]] = ()
 
     def add_reports(self, reports: Sequence[RelayReport], now: float) -> None:
         """Add what the relay has counted since its previous reports.
@@ -39,10 +41,16 @@ class ClientHistory:
         self._total = total
         self._read_at = now
         self._latencies = latencies
+        # Delete in 0.8.0: the default, for a relay that 0.6.0 has started.
+        self._usage = [report.get("usage", ()) for report in reports]
 
     def list_histograms(self) -> list[LatencyHistogram]:
         """List those of all processes. They count from the start of the relay, and so outlast the daemon."""
         return [histogram for report in self._latencies for histogram in report["histograms"]]
+
+    def list_usage(self) -> list[UsageRow]:
+        """List the tokens by key and model, for all processes together and since the start of the relay."""
+        return join_rows(self._usage)
 
     def extend_report(self, report: NodeTraffic, now: float) -> NodeTraffic:
         """Add the figures of the relay, unless it has ceased to report."""

@@ -3,7 +3,7 @@
 A step mark is `[CHECKSUM, STEPS, FIELD...]`: the checksum of all events so far, the tokens of each step since the
 last mark, and the JSON fields with new random values, such as IDs and times. A replay gives its Nth random value the
 Nth earlier one. The first mark is `[CHECKSUM, STEPS, ORIGIN, FIELD...]`, where ORIGIN identifies the weights and the
-prompt.
+prompt. Each mark ends with the number of completion tokens so far, which ranks ignore.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from typing import Any
 
 from yrnode.injected.middleware import marks, switch
 from yrnode.injected.middleware.handoffs import hash_prompt
+from yrnode.injected.middleware.token_meter import TokenMeter
 
 _RANDOM_FIELD = re.compile(
     rb'("(?:(?:id|item_id|call_id|signature|system_fingerprint)": ?"[^"]*"|created(?:_at)?": ?\d+))'
 )
 _CACHE_COUNTS = re.compile(rb', ?"prompt_tokens_details": ?\{(?:[^{}]|\{[^{}]*\})*\}|"usage": ?\{"input_tokens".*')
 """Matches the parts of `usage` that depend on the rank's cache. Anthropic's `input_tokens` is one of them."""
-_STEP_MARK = marks.format_mark(b"[%d,[%s]%s]")
+_STEP_MARK = marks.format_mark(b"[%d,[%s]%s%s]")
 _NOT_REPLAYED = ("logprobs", "prompt_logprobs", "echo", "use_beam_search", "prompt_embeds")
 _STORE_VARIABLE = "VLLM_ENABLE_RESPONSES_API_STORE"
 _DIFFERS = "the rank turns the same tokens into another answer"
@@ -87,6 +88,7 @@ class StreamJournal:
         """Why this rank cannot continue the stream, or an empty string."""
         self.client_error = ""
         """Why vLLM has rejected the request before the engine got it, in one line."""
+        self.meter: TokenMeter | None = None
         self.is_aborted = False
         self.has_generation_error = False
         self.is_finished = False
@@ -174,7 +176,8 @@ class StreamJournal:
                 self.refusal = _DIFFERS
             return b""
         details = self._take_details() if self._values.unmarked or self._count == 1 else b""
-        mark = _STEP_MARK % (self._checksum, b",".join(self._steps), details)
+        count = self.meter.take_step_count() if self.meter else b""
+        mark = _STEP_MARK % (self._checksum, b",".join(self._steps), details, count)
         self._steps.clear()
         return event + mark
 

@@ -4,7 +4,8 @@ A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step mark
 
     : yr1 begin GROUP     a rank has the request, and can replay it
     : yr1 plain GROUP     a rank has the request, and sends no further marks
-    : yr1 [...]           a step mark: the events before it can be replayed. Only ranks read its content
+    : yr1 [...]           a step mark: the events before it can be replayed. Relays read only its last number
+    : yr1 usage COUNTS    the tokens so far. A stream without a ticket gets it too, if its request has USAGE_HEADER
     : yr1 end             the response is complete. It precedes the last event, after which a proxy may stop
     : yr1 refuse REASON   the stream cannot continue
     : yr1 invalid TEXT    vLLM has rejected the request after the headers of its stream
@@ -29,6 +30,10 @@ REFUSE = b"refuse"
 INVALID = b"invalid"
 FAIL = b"fail"
 INTERRUPT = b"interrupt"
+USAGE = b"usage"
+"""The mark with the prompt, cached and completion tokens, as in `120 64 7`. An unknown count is `-`."""
+USAGE_HEADER = "x-yrnode-usage"
+"""The header with which a relay asks for the counts. A response that is not a stream has them in the same header."""
 DONE = b"data: [DONE]"
 MESSAGE_STOP = b"event: message_stop\n"
 EVENTS = (b"data:", b"event:")

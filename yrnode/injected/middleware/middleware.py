@@ -16,6 +16,7 @@ from yrnode.injected.middleware.journal import StreamJournal, take_ticket
 from yrnode.injected.middleware.preemption import withhold_preempted
 from yrnode.injected.middleware.prefill import PrefillExchange
 from yrnode.injected.middleware.replay import CURRENT, Replay, hook_engine
+from yrnode.injected.middleware.token_meter import CURRENT_METER, MeteredResponse, TokenMeter
 from yrnode.injected.middleware.vllm_engine import CURRENT_EXCHANGE
 
 
@@ -36,12 +37,13 @@ class Resumption:
         # vLLM checks the key only further inside. Until then, the layers would read the body, and query a peer that
         # the request names. The context may be that of the connection's previous request.
         CURRENT.set(None)
+        CURRENT_METER.set(None)
         CURRENT_EXCHANGE.set(None)
         await self._app(scope, receive, send)
 
 
 class _ReplayLayer:
-    """The inner layer of the middleware: it marks the stream of a request with a ticket, and replays its steps."""
+    """The inner layer of the middleware: it reports a request's tokens, marks its stream, and replays its steps."""
 
     def __init__(self, app: Application) -> None:
         self._app = app
@@ -49,17 +51,25 @@ class _ReplayLayer:
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         replay = None
-        if scope.get("method") == "POST" and scope["path"].endswith(marks.APIS):
+        is_post = scope.get("method") == "POST"
+        asks_for_usage = is_post and bool(asgi.read_header(scope, marks.USAGE_HEADER))
+        if is_post and scope["path"].endswith(marks.APIS):
             request = await asgi.read_body(receive)
             receive = asgi.put_back(request, receive)
             send = withhold_preempted(send, request["body"])
             replay = self._create_replay(scope, request)
 
+        # The sample proxies pass on a ticket, but no header.
+        meter = TokenMeter() if asks_for_usage or replay else None
+        if meter:
+            send = MeteredResponse(send, meter, may_add_header=asks_for_usage).send
         # The next request of a connection may inherit the context of this one.
         CURRENT.set(replay)
+        CURRENT_METER.set(meter)
         if replay is None:
             await self._app(scope, receive, send)
             return
+        replay.journal.meter = meter
         answer = _MarkedAnswer(send, replay.journal)
         try:
             await self._app(scope, receive, answer.send)

@@ -17,11 +17,14 @@ from typing import Any
 from yrnode.injected.middleware import connectors, plugin, preemption
 from yrnode.injected.middleware.engine import BlockLease, SequencePhase, SequenceState
 from yrnode.injected.middleware.exchange import BY_REQUEST_ID, Exchange, PromptSource, SequenceChanges, SequenceOutput
+from yrnode.injected.middleware.token_meter import CURRENT_METER, TokenMeter
 
 log = logging.getLogger("vllm.yrnode")
 
 CURRENT_EXCHANGE: ContextVar[Exchange | None] = ContextVar("exchange", default=None)
 CACHE_COUNTS = ("num_cached_tokens", "num_cache_creation_tokens")
+_PREFILL_HITS = "yrnode_cached_tokens"
+"""The key of prefill's cached tokens in its `kv_transfer_params`, which another router passes on to decode."""
 _PROMPT_SCORES = ("prompt_logprobs", "prompt_logprob_token_ids")
 _PROMPT_INDEX = re.compile(r"[-_]([0-9]{1,9})$")
 """Matches the prompt's index, which each API with several prompts appends to the request ID."""
@@ -86,6 +89,7 @@ class HookedEngine:
 
     async def _submit_sequence(self, request: Any, *args: Any, **kwargs: Any) -> Any:
         exchange = CURRENT_EXCHANGE.get()
+        changes = SequenceChanges()
         if exchange and request.sampling_params and not getattr(request, "abort_immediately", False):
             try:
                 has_scores = any(getattr(request.sampling_params, name, None) is not None for name in _PROMPT_SCORES)
@@ -103,6 +107,12 @@ class HookedEngine:
             except Exception:
                 await self._discard(request)
                 raise
+        if (meter := CURRENT_METER.get()) and not getattr(request, "abort_immediately", False):
+            try:
+                state = self._client.output_processor.request_states[request.request_id]
+                _count_outputs(state, meter, None if changes.cache_counts else _read_transfer(request))
+            except Exception:
+                meter.is_broken = True
         return await self._submit(request, *args, **kwargs)
 
     async def _discard(self, request: Any) -> None:
@@ -204,6 +214,50 @@ def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
         return make_output(get_state(), *args, **kwargs)
 
     state.make_request_output = make_output_with_counts
+
+
+def _read_transfer(request: Any) -> Mapping[str, Any] | None:
+    """Return the `kv_transfer_params` of a sequence whose prompt comes from prefill, or None."""
+    params = (getattr(request.sampling_params, "extra_args", None) or {}).get("kv_transfer_params") or {}
+    return params if params.get("do_remote_prefill") else None
+
+
+def _count_outputs(state: Any, meter: TokenMeter, transfer: Mapping[str, Any] | None) -> None:
+    """Add each output of a sequence to the meter, when the API server processes it.
+
+    With a `transfer`, vLLM's own count of cached tokens includes the transferred ones, so only prefill's is used.
+    """
+    with_counts = vars(state).get("make_request_output")
+    make_output = type(state).make_request_output
+    # A reference cycle would keep the prompt in memory until the next garbage collection.
+    get_state = weakref.ref(state)
+    # A resumed stream has its earlier tokens both here and in its prompt.
+    earlier = state.detokenizer.num_output_tokens() if state.detokenizer else 0
+    meter.completion_tokens += earlier
+    prompt_id = (state.parent_req or state).request_id
+    has_prompt = False
+
+    def count_prompt(own: Any, output: Any) -> None:
+        cached = own.num_cached_tokens if transfer is None else transfer.get(_PREFILL_HITS)
+        meter.add_prompt(prompt_id, own.prompt_len - earlier, max(0, cached) if type(cached) is int else None)
+        if (offered := getattr(output, "kv_transfer_params", None)) and offered.get("do_remote_prefill"):
+            offered[_PREFILL_HITS] = cached
+
+    def make_counted_output(*args: Any, **kwargs: Any) -> Any:
+        nonlocal has_prompt
+        own: Any = get_state()
+        output = with_counts(*args, **kwargs) if with_counts else make_output(own, *args, **kwargs)
+        try:
+            meter.completion_tokens += len(args[0] if args else kwargs["new_token_ids"])
+            if not (has_prompt or own.is_prefilling):
+                has_prompt = True
+                count_prompt(own, output)
+        except Exception:
+            # An exception here would end the server.
+            meter.is_broken = True
+        return output
+
+    state.make_request_output = make_counted_output
 
 
 def _read_output(output: Any, timestamp: float | None) -> SequenceOutput:

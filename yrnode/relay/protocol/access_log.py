@@ -8,8 +8,10 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import zlib
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from yrnode.relay.protocol.line_writer import write_all
 
@@ -18,9 +20,25 @@ DIRECTORY = "requests"
 MARK_FILE = ".yrnode"
 """The file that marks the directory as created by yrnode. Any other directory keeps its owner, and is not purged."""
 FILE = "access.jsonl"
+FIRST_LINE_FILE = ".first-line"
+"""The file with a checksum of the first line that the log has ever had. It shows whether older lines are gone."""
+MISSED_KEY = "missed"
+"""The key with which a line reports requests that have ended before it, and are not in the log: a `MissedLines`."""
 _NAMES = (FILE, f"{FILE}.1", f"{FILE}.2", f"{FILE}.3")
 _MODE = 0o640
 _MAX_OPENINGS = 8
+
+
+class MissedLines(NamedTuple):
+    """A number of requests that are not in the log, and the times of their first and last arrival."""
+
+    requests: int
+    since: float
+    until: float
+
+
+def hash_line(line: bytes) -> bytes:
+    return b"%08x\n" % zlib.crc32(line.rstrip())
 
 
 def list_log_files(directory: Path) -> list[Path]:
@@ -47,11 +65,21 @@ def append_lines(directory: Path, max_bytes: int, data: bytes) -> None:
                 continue
             if not info.st_size or info.st_size + len(data) <= max_bytes // len(files):
                 _append_whole(fd, data, info.st_size)
+                if not info.st_size and not files[1].exists():
+                    _record_first_line(directory, data.partition(b"\n")[0])
                 return
             _rotate(files)
         finally:
             os.close(fd)
     raise OSError(f"{files[0]} is replaced again and again")
+
+
+def _record_first_line(directory: Path, line: bytes) -> None:
+    """Create `FIRST_LINE_FILE`, unless an earlier log has done so."""
+    with contextlib.suppress(OSError):
+        fd = os.open(directory / FIRST_LINE_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _MODE)
+        with open(fd, "wb") as file:
+            file.write(hash_line(line))
 
 
 def _is_named(path: Path, info: os.stat_result) -> bool:

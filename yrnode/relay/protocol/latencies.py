@@ -49,15 +49,11 @@ class LatencyTotals:
         self._token_gaps_s = 0.0
 
     def add(self, record: RequestRecord, served_models: Iterable[Sequence[str]]) -> None:
-        """Add the latencies of an ended request.
-
-        `served_models` has the model names of each group. Only these become labels, so that a client cannot create
-        any.
-        """
+        """Add the latencies of an ended request."""
         if not (record.is_inference and may_reach_engine(record.method, record.api)):
             return
         api = record.api if record.api in INFERENCE_PATHS else OTHER
-        model = record.model if any(record.model in names for names in served_models) else OTHER
+        model = name_model(record.model, served_models)
         if record.ttft_s is not None:
             self._histograms["ttft", api, model].observe(record.ttft_s)
         if record.outcome != COMPLETED:
@@ -84,6 +80,17 @@ class LatencyTotals:
         return LatencyReport(
             histograms=histograms, wait_s=self._wait_s, token_gaps=self._token_gaps, token_gaps_s=self._token_gaps_s
         )
+
+
+def name_model(model: str, served_models: Iterable[Sequence[str]]) -> str:
+    """Return the label of a request's model.
+
+    `served_models` has the model names of each group. Only these become labels, so that a client cannot create any.
+    """
+    for names in served_models:
+        if model in names:
+            return model
+    return OTHER
 
 
 class _Histogram:

@@ -35,12 +35,14 @@ class LineWriter(Generic[T]):
     def dropped(self) -> int:
         return self._refused + self._failed
 
-    def add(self, line: T) -> None:
+    def add(self, line: T) -> bool:
+        """Queue a line, and return whether there was room for it."""
         if self._lines.qsize() < MAX_WAITING_LINES:
             self._lines.put(line)
-        else:
-            self._refused += 1
-            self.error = "the disk is too slow, or does not respond"
+            return True
+        self._refused += 1
+        self.error = "the disk is too slow, or does not respond"
+        return False
 
     def _write_batches(self) -> None:
         while True:

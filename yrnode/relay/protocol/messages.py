@@ -11,6 +11,7 @@ from typing import Literal, TypedDict
 
 from yrnode.relay.protocol.latencies import LatencyReport
 from yrnode.relay.protocol.sample import RecordSample
+from yrnode.relay.protocol.token_usage import UsageRow
 
 NO_ROUTER = "router_unavailable"
 """The error code for a request that finds neither a router nor a rank, and is not one that waits for them."""
@@ -297,3 +298,5 @@ class RelayReport(KeysReport):
     """The requests that have not ended."""
     latencies: LatencyReport
     """The latencies since the process started."""
+    usage: list[UsageRow]
+    """The tokens by key and model since the process started."""

@@ -74,6 +74,8 @@ class RequestRecord:
     address: str
     key: int | None = None
     """The position of the client's API key among the configured ones, beginning with 1."""
+    key_name: str = ""
+    """The name of the client's API key, or an empty string without a valid one."""
     traceparent: str = ""
     """The header of W3C Trace Context, if it is valid."""
     method: str = ""
@@ -110,6 +112,7 @@ class RequestRecord:
     duration_s: float = 0.0
     events: int = 0
     prompt_tokens: int | None = None
+    cached_tokens: int | None = None
     completion_tokens: int | None = None
     finish_reason: str = ""
     is_blank: bool = False
@@ -120,7 +123,7 @@ class RequestRecord:
 
     @property
     def client(self) -> str:
-        return name_client(self.address, self.key)
+        return name_client(self.address, self.key_name or self.key)
 
     @property
     def is_error(self) -> bool:
@@ -152,5 +155,6 @@ class RequestRecord:
         return None
 
 
-def name_client(address: str, key: int | None) -> str:
-    return address if key is None else f"{address} (key {key})"
+def name_client(address: str, key: str | int | None) -> str:
+    """`key` is the name of the client's key. A record of 0.6.0 has only its position."""
+    return f"{address} (key {key})" if key else address

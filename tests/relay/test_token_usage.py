@@ -1,0 +1,208 @@
+"""Each inference request has its tokens in its record and in the totals, and the client sees nothing of that."""
+
+import asyncio
+import json
+
+import pytest
+from aiohttp import web
+
+from tests.relay.test_retries import create_error, relay_before_ranks
+from tests.support.request_records import create_stream
+from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
+from tests.support.waiting import until
+from yrnode.fake_vllm.replies import DONE
+from yrnode.injected.middleware import journal, marks, switch
+from yrnode.injected.middleware.token_meter import MeteredResponse, TokenMeter
+from yrnode.relay.protocol import token_usage
+from yrnode.relay.protocol.token_usage import OTHER_KEYS, UsageTotals, join_rows
+from yrnode.relay.response_tokens import TokenCounts, combine_counts, parse_rank_counts
+
+EVENT = b'data: {"choices": [{"index": 0, "text": "a"}]}\n\n'
+TOKENS_PER_EVENT = 3
+EVENTS = 20
+
+
+@pytest.fixture(autouse=True)
+def identity(monkeypatch):
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+
+
+async def stream_from_rank(request, *, ends_at=EVENTS, has_meter=True):
+    """Respond as the middleware does, to a prompt of 100 tokens with 64 cached ones. End abruptly at `ends_at`."""
+    response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+    await response.prepare(request)
+    own = journal.take_ticket(await request.json())
+    own.set_prompt([1])
+    meter = TokenMeter()
+    own.meter = meter if has_meter else None
+    await response.write(own.begin())
+    meter.add_prompt("", 100, 64)
+    for at in range(ends_at):
+        meter.completion_tokens += TOKENS_PER_EVENT
+        if at >= len(own.earlier_steps):
+            own.add_step([at], "length" if at == EVENTS - 1 else None)
+        marked = own.mark(EVENT)
+        await response.write((meter.take_mark() if has_meter else b"") + marked)
+        # The relay's fast path takes only single events.
+        await asyncio.sleep(0.002)
+    if ends_at == EVENTS:
+        await response.write(own.mark(DONE))
+    return response
+
+
+def read_counts(record):
+    return record.prompt_tokens, record.cached_tokens, record.completion_tokens
+
+
+async def read_usage(relay):
+    return {(row.key, row.model): row.counts for row in join_rows(each["usage"] for each in await relay.publish())}
+
+
+@pytest.mark.parametrize("fields", [{}, {"n": 2}], ids=["with step marks", "plain"])
+async def test_a_stream_without_a_usage_has_its_tokens_and_no_mark(fields):
+    async with relay_before_ranks(stream_from_rank) as relay:
+        body = {"model": "tiny", "prompt": "a", "stream": True, **fields}
+        async with relay.http.post(relay.url + TEXT, json=body) as response:
+            assert await response.read() == EVENT * EVENTS + DONE
+        [record] = await relay.wait_for_records(1)
+        assert read_counts(record) == (100, 64, 60)
+        assert await read_usage(relay) == {("", "tiny"): [1, 100, 64, 60, 0, 0, 0]}
+
+
+@pytest.mark.parametrize("fields", [{}, {"n": 2}], ids=["with step marks", "plain"])
+async def test_a_cancelled_stream_has_the_tokens_so_far(fields):
+    async def rank(request):
+        await stream_from_rank(request, ends_at=15)
+        await asyncio.Event().wait()
+
+    async with relay_before_ranks(rank) as relay:
+        counts = [0]
+        stream = relay.stream(counts.append, **fields)
+        await until(lambda: counts[-1] == 15)
+        stream.cancel()
+        [record] = await relay.wait_for_records(1)
+    assert (record.outcome, read_counts(record)) == ("cancelled", (100, 64, 45))
+
+
+@pytest.mark.parametrize(
+    ("meters", "counts", "totals"),
+    [
+        ((True, True), (100, 64, 60), [1, 100, 64, 60, 0, 0, 0]),
+        ((False, True), (100, 64, 60), [1, 100, 64, 60, 0, 0, 0]),
+        ((True, False), (100, None, None), [1, 100, 0, 0, 0, 1, 1]),
+        ((False, False), (None, None, None), [1, 0, 0, 0, 1, 1, 1]),
+    ],
+)
+async def test_a_retried_and_resumed_stream_counts_once_and_a_rank_without_a_meter_gives_no_guess(
+    meters, counts, totals
+):
+    calls = []
+
+    async def rank(request):
+        calls.append(request)
+        if len(calls) == 1:
+            return create_error(503)
+        if len(calls) == 2:
+            return await stream_from_rank(request, ends_at=12, has_meter=meters[0])
+        return await stream_from_rank(request, has_meter=meters[1])
+
+    async with relay_before_ranks(rank) as relay:
+        assert (await relay.stream(model="tiny")).events == EVENTS
+        [record] = await relay.wait_for_records(1)
+        assert (record.was_resumed, read_counts(record)) == (True, counts)
+        assert await read_usage(relay) == {("", "tiny"): totals}
+
+
+async def test_only_the_inference_of_clients_is_usage_and_the_header_stays_between_relay_and_rank():
+    asked = []
+
+    async def rank(request):
+        asked.append(request.headers.getall(marks.USAGE_HEADER, []))
+        if "invalid" in request.query:
+            return create_error(400)
+        usage = {"usage": {"input_tokens": 9, "output_tokens": 2}}
+        return web.json_response(usage, headers={marks.USAGE_HEADER: "9 8 2"})
+
+    async with relay_before_ranks(rank) as relay:
+        paths = (f"{TEXT}?probe=yrnode", f"{MESSAGES}/count_tokens", f"{TEXT}?invalid", RESPONSES)
+        requests = (("GET", f"{RESPONSES}/resp_1"), *(("POST", path) for path in paths))
+        for method, path in requests:
+            options = {"json": {"model": "tiny"}, "headers": {marks.USAGE_HEADER: "of the client"}}
+            async with relay.http.request(method, relay.url + path, **options) as response:
+                assert marks.USAGE_HEADER not in response.headers
+        assert (asked[0], asked[1], asked[-1]) == ([], [], ["1"])
+        assert await read_usage(relay) == {("", "tiny"): [1, 9, 8, 2, 0, 0, 0]}
+
+
+DETAILS = {"prompt_tokens": 100, "completion_tokens": 5, "prompt_tokens_details": {"cached_tokens": 32}}
+OF_MESSAGES = {
+    "input_tokens": 4,
+    "output_tokens": 5,
+    "cache_creation_input_tokens": 64,
+    "cache_read_input_tokens": 32,
+}
+TOOL_USE = {"content": [{"type": "tool_use", "input": {"usage": {"input_tokens": 1}, "cached_tokens": 7}}]}
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "header", "hides_prefill", "counts"),
+    [
+        (CHAT, {"usage": {"prompt_tokens": 100, "completion_tokens": 5}}, b"100 0 5", False, (100, 0, 5)),
+        (CHAT, {"usage": {"prompt_tokens": 100, "completion_tokens": 5}}, b"", False, (100, None, 5)),
+        (CHAT, {"usage": DETAILS}, b"", False, (100, 32, 5)),
+        (CHAT, {"usage": DETAILS}, b"", True, (100, None, 5)),
+        (CHAT, {"usage": DETAILS}, b"100 - 5", True, (100, None, 5)),
+        (CHAT, {"usage": DETAILS}, b"100 16 5", True, (100, 16, 5)),
+        (CHAT, {"usage": DETAILS}, b"1020 900 10", False, (100, 32, 5)),
+        (TEXT, {"usage": None}, b"100 16 5", False, (100, 16, 5)),
+        (TEXT, {}, b"- - -", False, (None, None, None)),
+        (TEXT, {}, b"many", False, (None, None, None)),
+        (MESSAGES, {"usage": OF_MESSAGES}, b"", False, (100, 32, 5)),
+        (MESSAGES, {**TOOL_USE, "usage": {"input_tokens": 100, "output_tokens": 5}}, b"", False, (100, None, 5)),
+        ("/v1/rerank", {"usage": {"prompt_tokens": 100}}, b"100 0 0", False, (100, 0, 0)),
+    ],
+)
+def test_the_ranks_counts_fill_in_what_the_usage_lacks(path, body, header, hides_prefill, counts):
+    reported = parse_rank_counts(header, b"")
+    found = combine_counts(reported, json.dumps(body).encode(), path, hides_prefill=hides_prefill)
+    assert found == TokenCounts(*counts)
+
+
+def test_choices_share_their_prompt_and_prompts_add_up():
+    meter = TokenMeter()
+    assert meter.format_counts() == b""
+    for prompt, tokens, cached in (("a", 100, 96), ("a", 100, 32), ("b", 10, 12), ("a", 100, 96)):
+        meter.add_prompt(prompt, tokens, cached)
+    assert meter.format_counts() == b"110 42 0"
+    meter.add_prompt("c", 5, None)
+    assert meter.format_counts() == b"115 - 0"
+
+
+@pytest.mark.parametrize("is_asked", [True, False])
+async def test_only_a_relay_that_removes_the_header_gets_it(is_asked):
+    sent = []
+
+    async def send(message):
+        sent.append(message)
+
+    meter = TokenMeter()
+    meter.add_prompt("", 3, 0)
+    await MeteredResponse(send, meter, may_add_header=is_asked).send({"type": "http.response.start", "headers": []})
+    assert sent[0]["headers"] == [(marks.USAGE_HEADER.encode(), b"3 0 0")] * is_asked
+
+
+def test_the_rows_are_bounded_and_no_count_moves(monkeypatch):
+    monkeypatch.setattr(token_usage, "MAX_ROWS", 3)
+    totals = UsageTotals()
+    for key, model in (
+        ("a", "m"),
+        ("a", "made up"),
+        ("a", "another"),
+        ("b", "m"),
+        ("c", "m"),
+        ("d", "m"),
+        ("b", "m"),
+    ):
+        totals.add(create_stream(key_name=key, model=model), [["m"]])
+    requests = {(row.key, row.model): row.requests for row in totals.build_report()}
+    assert requests == {("a", "m"): 1, ("a", "other"): 2, ("b", "m"): 2, (OTHER_KEYS, "m"): 2}

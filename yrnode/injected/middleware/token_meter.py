@@ -1,0 +1,92 @@
+"""Count the tokens of one relayed request, and report them beside its response, which stays as it is.
+
+A stream gets the mark `usage` before an event whose counts have changed. A step mark has the completion tokens
+itself, so a stream with step marks gets only a few. Any other response gets the counts in a header.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextvars import ContextVar
+
+from yrnode.injected.middleware import asgi, marks
+from yrnode.injected.middleware.asgi import Message, Send
+
+
+class TokenMeter:
+    """The tokens of all sequences of a request. The choices of one prompt share its prompt tokens, as in `usage`."""
+
+    def __init__(self) -> None:
+        self.completion_tokens = 0
+        self.is_broken = False
+        """Whether an output of the engine could not be read, so that nothing more is reported."""
+        self._prompt_tokens = 0
+        self._cached_tokens: int | None = 0
+        self._cached_by_prompt: dict[str, int] = {}
+        self._has_new_prompt = False
+        self._reported_completion = 0
+
+    def add_prompt(self, prompt_id: str, tokens: int, cached_tokens: int | None) -> None:
+        """Count the prompt of a sequence at its first output. `cached_tokens` is None if they are unknown."""
+        cached = min(tokens, cached_tokens or 0)
+        earlier = self._cached_by_prompt.get(prompt_id)
+        if earlier is None:
+            self._prompt_tokens += tokens
+        else:
+            # The later choices find the prompt that the first one has computed.
+            cached = min(cached, earlier)
+        self._cached_by_prompt[prompt_id] = cached
+        if cached_tokens is None or self._cached_tokens is None:
+            self._cached_tokens = None
+        else:
+            self._cached_tokens += cached - (earlier or 0)
+        self._has_new_prompt = True
+
+    def take_step_count(self) -> bytes:
+        """Return the last item of a step mark, after a comma."""
+        self._reported_completion = self.completion_tokens
+        return b"" if self.is_broken else b",%d" % self.completion_tokens
+
+    def take_mark(self) -> bytes:
+        """Return the mark `usage`, or nothing if the relay has the present counts."""
+        if not self._has_new_prompt and self._reported_completion == self.completion_tokens:
+            return b""
+        self._has_new_prompt = False
+        self._reported_completion = self.completion_tokens
+        counts = self.format_counts()
+        return marks.format_mark(marks.USAGE, counts) if counts else b""
+
+    def format_counts(self) -> bytes:
+        """Return the counts as `marks.USAGE` describes them, or nothing before the first output."""
+        if self.is_broken:
+            return b"- - -"
+        if not self._cached_by_prompt:
+            return b""
+        cached = b"-" if self._cached_tokens is None else b"%d" % self._cached_tokens
+        return b"%d %s %d" % (self._prompt_tokens, cached, self.completion_tokens)
+
+
+CURRENT_METER: ContextVar[TokenMeter | None] = ContextVar("meter", default=None)
+
+
+class MeteredResponse:
+    """Sends one response with the counts of its meter.
+
+    `may_add_header`: the relay has asked for the header, and so removes it. A router may not have passed that on.
+    """
+
+    def __init__(self, send: Send, meter: TokenMeter, *, may_add_header: bool) -> None:
+        self._send = send
+        self._meter = meter
+        self._may_add_header = may_add_header
+        self._is_stream = False
+
+    def send(self, message: Message) -> Awaitable[None]:
+        if self._is_stream:
+            if mark := self._meter.take_mark():
+                message["body"] = mark + message.get("body", b"")
+        elif message["type"] == "http.response.start":
+            self._is_stream = asgi.begins_event_stream(message)
+            if self._may_add_header and not self._is_stream and (counts := self._meter.format_counts()):
+                message = {**message, "headers": [*message["headers"], (marks.USAGE_HEADER.encode(), counts)]}
+        return self._send(message)
