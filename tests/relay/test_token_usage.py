@@ -7,6 +7,7 @@ import pytest
 from aiohttp import web
 
 from tests.relay.test_retries import create_error, relay_before_ranks
+from tests.support.relay import relay_before
 from tests.support.request_records import create_stream
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from tests.support.waiting import until
@@ -134,6 +135,23 @@ async def test_only_the_inference_of_clients_is_usage_and_the_header_stays_betwe
         assert await read_usage(relay) == {("", "tiny"): [1, 9, 8, 2, 0, 0, 0]}
 
 
+@pytest.mark.parametrize("options", [{"separators": (",", ":")}, {}, {"sort_keys": True}])
+async def test_the_counts_pass_a_router_that_drops_headers_and_encodes_the_response_again(options):
+    document = {"id": "a", "choices": [{"text": marks.USAGE_FIELD}], "usage": {"prompt_tokens": 9}}
+
+    async def router(request):
+        assert journal.take_ticket(await request.json()).asks_for_usage_field
+        meter = TokenMeter()
+        meter.add_prompt("", 9, 8)
+        return web.Response(text=json.dumps(json.loads(meter.add_field(json.dumps(document).encode())), **options))
+
+    async with relay_before(router) as relay:
+        async with relay.http.post(relay.url + TEXT, json={"prompt": "a"}) as response:
+            assert await response.text() == json.dumps(document, **options)
+        [record] = await relay.wait_for_records(1)
+    assert read_counts(record) == (9, 8, 0)
+
+
 DETAILS = {"prompt_tokens": 100, "completion_tokens": 5, "prompt_tokens_details": {"cached_tokens": 32}}
 OF_MESSAGES = {
     "input_tokens": 4,
@@ -187,7 +205,8 @@ async def test_only_a_relay_that_removes_the_header_gets_it(is_asked):
 
     meter = TokenMeter()
     meter.add_prompt("", 3, 0)
-    await MeteredResponse(send, meter, may_add_header=is_asked).send({"type": "http.response.start", "headers": []})
+    response = MeteredResponse(send, meter, may_add_header=is_asked, may_add_field=False)
+    await response.send({"type": "http.response.start", "status": 200, "headers": []})
     assert sent[0]["headers"] == [(marks.USAGE_HEADER.encode(), b"3 0 0")] * is_asked
 
 

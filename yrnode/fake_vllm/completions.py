@@ -179,7 +179,7 @@ class Completions:
             # vLLM's metrics do not count an interrupted request as an error.
             is_cut = journal and reason == "abort" and not (exchange and exchange.interruption)
             response["kv_transfer_params"] = place
-            return web.json_response(response, status=503 if is_cut else 200, headers=outputs.build_headers())
+            return outputs.add_counts(web.json_response(response, status=503 if is_cut else 200))
         finally:
             self._frontend.abort_request(request_id, pending)
 

@@ -24,6 +24,7 @@ class MeteredOutputs:
         self._is_transferred = is_transferred
         self._meter: Any = None
         self._header = ""
+        self._has_field = False
 
     def attach_meter(self, request: web.Request, journal: Any) -> None:
         """Begin to count, if a relay has sent the request."""
@@ -36,6 +37,7 @@ class MeteredOutputs:
                 self._meter = module.TokenMeter()
             if journal:
                 journal.meter = self._meter
+                self._has_field = journal.asks_for_usage_field
 
     async def read(self) -> tuple[str, str | None]:
         text, reason = await read_output(self._pending)
@@ -50,6 +52,9 @@ class MeteredOutputs:
     def take_mark(self) -> bytes:
         return self._meter.take_mark() if self._meter else b""
 
-    def build_headers(self) -> dict[str, str]:
-        counts = self._meter.format_counts() if self._header else b""
-        return {self._header: counts.decode()} if counts else {}
+    def add_counts(self, response: web.Response) -> web.Response:
+        if self._has_field:
+            response.body = self._meter.add_field(response.body)
+        elif self._header and (counts := self._meter.format_counts()):
+            response.headers[self._header] = counts.decode()
+        return response

@@ -37,6 +37,7 @@ from yrnode.relay.protocol.outcome import (
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_trace import classify_status
+from yrnode.relay.response_tokens import remove_counts_field
 from yrnode.relay.silence_watch import CHECK_PERIOD_S, SilenceWatch
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
@@ -233,9 +234,7 @@ class RelayAttempt:
             return AttemptOutcome.NOT_STORED
         if status == HTTPStatus.NOT_FOUND and not (self.is_direct or self._context.balancer.table.has_custom_router):
             require_carried_path(self._context.balancer.table, client.demand)
-        if counts := upstream.headers.get(marks.USAGE_HEADER):
-            client.trace.record_rank_counts(counts.encode(errors="replace"))
-        body = await self._hold_body(upstream)
+        body = self._take_counts(upstream, await self._hold_body(upstream))
         answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
         if is_retriable(status):
             if not self._is_replay:
@@ -264,6 +263,15 @@ class RelayAttempt:
                 await client.write(bytes(body))
                 body.clear()
         return bytes(body)
+
+    def _take_counts(self, upstream: aiohttp.ClientResponse, body: bytes) -> bytes:
+        """Record the tokens that the rank has reported with a response, and return the body without them."""
+        counts = b""
+        if self._client.asks_for_usage_field:
+            body, counts = remove_counts_field(body)
+        if counts := counts or upstream.headers.get(marks.USAGE_HEADER, "").encode(errors="replace"):
+            self._client.trace.record_rank_counts(counts)
+        return body
 
     def _record_progress(self) -> None:
         if self._client.demand.may_reach_engine:

@@ -74,6 +74,7 @@ class RelayClient:
         self._open_arguments = b""
         """The JSON text of `vllm_xargs` up to where the ticket is inserted. Empty if the body gets no ticket."""
         self._arguments_at = 0
+        self.asks_for_usage_field = has_router and not self.is_stream
         if sends_tickets and self.may_repeat and self.api:
             # A body that is nested too deeply to be encoded passes unchanged.
             with contextlib.suppress(RecursionError):
@@ -91,6 +92,8 @@ class RelayClient:
         self._body = body
         self._arguments_at = len(body) - len(b"}")
         own_arguments = encode_body(arguments)[1:-1] + b"," if arguments else b""
+        if self.asks_for_usage_field:
+            own_arguments += b'"%s":1,' % marks.USAGE_FIELD.encode()
         self._open_arguments = b'"%s":{%s' % (marks.ARGUMENTS.encode(), own_arguments)
 
     @property

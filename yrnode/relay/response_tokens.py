@@ -18,6 +18,8 @@ _COMPLETION_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})\b'
 _CACHED_TOKENS = re.compile(rb'"(?:cached|cache_read_input)_tokens": ?(\d{1,9})\b')
 _CACHE_CREATION_TOKENS = re.compile(rb'"cache_creation_input_tokens": ?(\d{1,9})\b')
 _RANK_COUNTS = re.compile(rb"(?:(\d{1,12})|-) (?:(\d{1,12})|-) (?:(\d{1,12})|-)")
+_FIELD_NAME = b'"%s"' % marks.USAGE_FIELD.encode()
+_FIELD = re.compile(rb', ?%s: ?"([\d -]{5,38})"' % _FIELD_NAME)
 _STEP_COUNT = re.compile(rb",(\d{1,12})\]\Z")
 _STEP_COUNT_BYTES = 14
 
@@ -28,6 +30,14 @@ class TokenCounts(NamedTuple):
     prompt: int | None = None
     cached: int | None = None
     completion: int | None = None
+
+
+def remove_counts_field(body: bytes) -> tuple[bytes, bytes]:
+    """Return a response without the field that its rank has added, and the field's value, which may be empty."""
+    name_at = body.rfind(_FIELD_NAME)
+    # A router may have encoded the response again, with a space after each comma.
+    found = _FIELD.search(body, name_at - len(b", ")) if name_at > 0 else None
+    return (body[: found.start()] + body[found.end() :], found[1]) if found else (body, b"")
 
 
 def parse_rank_counts(text: bytes, later_steps: bytes | bytearray) -> TokenCounts:

@@ -89,6 +89,7 @@ class StreamJournal:
         self.client_error = ""
         """Why vLLM has rejected the request before the engine got it, in one line."""
         self.meter: TokenMeter | None = None
+        self.asks_for_usage_field = False
         self.is_aborted = False
         self.has_generation_error = False
         self.is_finished = False
@@ -203,6 +204,7 @@ def take_ticket(body: Any, api: str = marks.COMPLETIONS) -> StreamJournal | None
     except (ValueError, TypeError, LookupError, AttributeError):
         return None
     body[marks.ARGUMENTS].pop(marks.GUARD, None)
+    journal.asks_for_usage_field = marks.USAGE_FIELD in body[marks.ARGUMENTS]
     return journal
 
 

@@ -34,6 +34,11 @@ USAGE = b"usage"
 """The mark with the prompt, cached and completion tokens, as in `120 64 7`. An unknown count is `-`."""
 USAGE_HEADER = "x-yrnode-usage"
 """The header with which a relay asks for the counts. A response that is not a stream has them in the same header."""
+USAGE_FIELD = "yrnode_usage"
+"""The key of `vllm_xargs` with which a relay asks for the counts through a router, which may drop headers.
+
+A response that is not a stream then has them in a last field of this name.
+"""
 DONE = b"data: [DONE]"
 MESSAGE_STOP = b"event: message_stop\n"
 EVENTS = (b"data:", b"event:")

@@ -62,7 +62,8 @@ class _ReplayLayer:
         # The sample proxies pass on a ticket, but no header.
         meter = TokenMeter() if asks_for_usage or replay else None
         if meter:
-            send = MeteredResponse(send, meter, may_add_header=asks_for_usage).send
+            asks_for_field = replay is not None and replay.journal.asks_for_usage_field
+            send = MeteredResponse(send, meter, may_add_header=asks_for_usage, may_add_field=asks_for_field).send
         # The next request of a connection may inherit the context of this one.
         CURRENT.set(replay)
         CURRENT_METER.set(meter)

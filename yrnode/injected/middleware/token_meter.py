@@ -1,16 +1,20 @@
 """Count the tokens of one relayed request, and report them beside its response, which stays as it is.
 
 A stream gets the mark `usage` before an event whose counts have changed. A step mark has the completion tokens
-itself, so a stream with step marks gets only a few. Any other response gets the counts in a header.
+itself, so a stream with step marks gets only a few. Any other response gets the counts in a header or a field.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
 from contextvars import ContextVar
 
 from yrnode.injected.middleware import asgi, marks
 from yrnode.injected.middleware.asgi import Message, Send
+
+MAX_EXTENDED_BYTES = 1 << 20
+"""The longest body that gets the field. A relay passes a much longer one on before it has read its end."""
 
 
 class TokenMeter:
@@ -56,6 +60,13 @@ class TokenMeter:
         counts = self.format_counts()
         return marks.format_mark(marks.USAGE, counts) if counts else b""
 
+    def add_field(self, body: bytes) -> bytes:
+        """Return a JSON response with the counts as its last field."""
+        counts = self.format_counts()
+        if not (counts and body.endswith(b"}") and len(b"{}") < len(body) <= MAX_EXTENDED_BYTES):
+            return body
+        return b'%s,"%s":"%s"}' % (body[:-1], marks.USAGE_FIELD.encode(), counts)
+
     def format_counts(self) -> bytes:
         """Return the counts as `marks.USAGE` describes them, or nothing before the first output."""
         if self.is_broken:
@@ -72,14 +83,16 @@ CURRENT_METER: ContextVar[TokenMeter | None] = ContextVar("meter", default=None)
 class MeteredResponse:
     """Sends one response with the counts of its meter.
 
-    `may_add_header`: the relay has asked for the header, and so removes it. A router may not have passed that on.
+    It adds a header or a field only if the relay has asked for it, and so removes it.
     """
 
-    def __init__(self, send: Send, meter: TokenMeter, *, may_add_header: bool) -> None:
+    def __init__(self, send: Send, meter: TokenMeter, *, may_add_header: bool, may_add_field: bool) -> None:
         self._send = send
         self._meter = meter
         self._may_add_header = may_add_header
+        self._may_add_field = may_add_field
         self._is_stream = False
+        self._held_start: Message | None = None
 
     def send(self, message: Message) -> Awaitable[None]:
         if self._is_stream:
@@ -87,6 +100,21 @@ class MeteredResponse:
                 message["body"] = mark + message.get("body", b"")
         elif message["type"] == "http.response.start":
             self._is_stream = asgi.begins_event_stream(message)
+            if self._may_add_field and not self._is_stream and message["status"] == 200:
+                self._held_start = message
+                return asyncio.sleep(0)
             if self._may_add_header and not self._is_stream and (counts := self._meter.format_counts()):
                 message = {**message, "headers": [*message["headers"], (marks.USAGE_HEADER.encode(), counts)]}
+        elif start := self._held_start:
+            self._held_start = None
+            return self._send_with_field(start, message)
         return self._send(message)
+
+    async def _send_with_field(self, start: Message, message: Message) -> None:
+        if not message.get("more_body"):
+            body = self._meter.add_field(message.get("body", b""))
+            message = {**message, "body": body}
+            headers = [(name, value) for name, value in start["headers"] if name != b"content-length"]
+            start = {**start, "headers": [*headers, (b"content-length", b"%d" % len(body))]}
+        await self._send(start)
+        await self._send(message)
