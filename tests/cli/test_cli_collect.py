@@ -49,6 +49,7 @@ def file(tmp_path, port):
         f"of etcd: {SECRETS['etcd']}\n"
         f'{{"env": {{"access_key": "{SECRETS["json"]}"}}}}\n'
         "a line without a secret\n"
+        'INFO: 198.51.100.7:4711 - "POST /v1/completions HTTP/1.1" 200 OK, with CANN 8.3.0.1 on 127.0.0.1\n'
     )
     (tmp_path / "state" / "operator-requests.json").write_text(json.dumps({"reason": f"token={SECRETS['log']}"}))
     path = tmp_path / "cluster.yaml"
@@ -97,6 +98,8 @@ async def test_without_a_daemon(file, tmp_path):
     files = read_archive(to)
     assert_no_secret({**files, "stdout": out})
     assert "a line without a secret" in files["log/rank-serve-0.log"]
+    assert "198.51.100.7" not in str(files)
+    assert "with CANN 8.3.0.1 on 127.0.0.1" in files["log/rank-serve-0.log"]
     assert files["log/rank-serve-0.log"].startswith("older lines\n")
     assert "HF_TOKEN: ***" in files["cluster.yaml"]
     assert json.loads(files["rendered.json"])["node"] == "n0"

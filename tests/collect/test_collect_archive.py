@@ -39,7 +39,8 @@ def collect(
     path: Path, sources: dict[str, Source], timeout_s: float = 20.0
 ) -> tuple[dict[str, Entry], dict[str, bytes]]:
     with create_archive(path) as add_file:
-        entries = collect_sources(add_file, sources, Redactor(["hush-hush"]), {"node": "n0"}, timeout_s)
+        redact = Redactor(["hush-hush"])
+        entries = collect_sources(add_file, sources, lambda _, text: redact(text), {"node": "n0"}, timeout_s)
     return {entry.name: entry for entry in entries}, read_archive(path)
 
 

@@ -34,10 +34,11 @@ from yrnode.collect.collector import (
     describe_collection,
     read_command,
 )
+from yrnode.collect.redaction import create_redaction
 from yrnode.collect.sources import CollectedNode, list_sources
 from yrnode.config.load import read_file_to_run
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.model.redaction import Redactor, find_secret_values
+from yrnode.model.redaction import find_secret_values
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import parse_size
 from yrnode.process import process_table
@@ -149,7 +150,8 @@ def _report_archive(args: argparse.Namespace, path: Path, entries: Sequence[Entr
     }
     lines = _format_cluster(entries, gaps) if args.all else _format_missing(entries)
     title = f"{path}: {format_bytes(size)}, {sum(not entry.error for entry in entries)} files"
-    print_result(args, result, [title, *lines, "known secrets are redacted; check the archive before you share it"])
+    advice = "known secrets are redacted, and so are clients' addresses; check the archive before you share it"
+    print_result(args, result, [title, *lines, advice])
     return 1 if gaps else 0
 
 
@@ -160,7 +162,7 @@ def _collect_this_node(
     node = replace(node, further_logs=args.log, is_trial=args.trial)
     metadata = describe_collection(location.cluster, location.node, location.file, error)
     sources = _list_yrnode_sources(node, location) | list_sources(node, max_log_bytes)
-    return collect_sources(add_file, sources, Redactor(secrets), metadata, TIMEOUT_S)
+    return collect_sources(add_file, sources, create_redaction(node, sources, secrets), metadata, TIMEOUT_S)
 
 
 def _list_other_nodes(args: argparse.Namespace, max_log_bytes: int) -> dict[str, Collector]:

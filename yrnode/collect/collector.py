@@ -12,7 +12,6 @@ from typing import Any
 
 from yrnode import __version__
 from yrnode.collect.archive import AddFile
-from yrnode.model.redaction import Redactor
 from yrnode.process.paths import open_regular
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.util.threads import call_in_parallel
@@ -31,6 +30,8 @@ class SourceUnavailable(Exception):
 
 Source = Callable[[], bytes]
 """A function that returns the content of one file of the archive, or raises SourceUnavailable or OSError."""
+Redact = Callable[[str, str], str]
+"""A function that gets the name and the text of a file, and returns the text for the archive."""
 
 
 @dataclass(frozen=True)
@@ -50,11 +51,11 @@ def describe_collection(cluster: str, node: str, file: str, file_error: str) -> 
 
 
 def collect_sources(
-    add_file: AddFile, sources: dict[str, Source], redact: Redactor, metadata: dict[str, Any], timeout_s: float
+    add_file: AddFile, sources: dict[str, Source], redact: Redact, metadata: dict[str, Any], timeout_s: float
 ) -> list[Entry]:
     """Add all sources and a manifest. What was not read in time is missing, such as files of a dead network share."""
     started_at = time.monotonic()
-    reads = {name: partial(_read_source, source, redact) for name, source in sources.items()}
+    reads = {name: partial(_read_source, source, partial(redact, name)) for name, source in sources.items()}
     entries: list[Entry] = []
     total_bytes = 0
     for name, future in call_in_parallel(reads, MAX_PARALLEL_READS, timeout_s):
@@ -64,18 +65,18 @@ def collect_sources(
         if not error:
             add_file(name, data)
             total_bytes += len(data)
-        error = redact(" ".join(error.split()))[:_MAX_ERROR_LENGTH]
+        error = redact(MANIFEST, " ".join(error.split()))[:_MAX_ERROR_LENGTH]
         entries.append(Entry(name, 0 if error else len(data), error))
     missing = sources.keys() - {entry.name for entry in entries}
     entries += [Entry(name, error=f"not read within {timeout_s:g} s") for name in missing]
     entries.sort(key=lambda entry: entry.name)
     duration_s = round(time.monotonic() - started_at, 1)
     manifest = {**metadata, "duration_s": duration_s, "files": [asdict(entry) for entry in entries]}
-    add_file(MANIFEST, redact(json.dumps(manifest, indent=1)).encode())
+    add_file(MANIFEST, redact(MANIFEST, json.dumps(manifest, indent=1)).encode())
     return entries
 
 
-def _read_source(source: Source, redact: Redactor) -> tuple[bytes, str]:
+def _read_source(source: Source, redact: Callable[[str], str]) -> tuple[bytes, str]:
     """Return the redacted content, or why there is none. An error in one source does not affect the others."""
     try:
         data = source()

@@ -10,6 +10,7 @@ from pathlib import Path
 from pydantic_core import to_json
 
 from yrnode.collect.collector import TIMEOUT_S, Source, collect_sources, describe_collection
+from yrnode.collect.redaction import create_redaction
 from yrnode.collect.sources import CollectedNode, list_sources
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories, list_router_urls
@@ -17,7 +18,7 @@ from yrnode.config.paths import DEFAULT_FILE
 from yrnode.deploy.on_host.environment import read_environment
 from yrnode.deploy.on_host.inspection import InspectionRequest, inspect_node, parse_for_host, reject_other_host
 from yrnode.model.errors import UsageError
-from yrnode.model.redaction import Redactor, find_secret_values
+from yrnode.model.redaction import find_secret_values
 from yrnode.programs.base.preflight.finding import DriverReadings
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec_secrets import list_spec_secrets
@@ -86,7 +87,7 @@ def collect_node(request: CollectionRequest) -> list[dict[str, str]]:
     if driver := request.inspection.driver:
         sources |= _list_driver_sources(driver)
     files: dict[str, bytes] = {}
-    redact = Redactor([*secrets, *list_spec_secrets(specs)])
+    redact = create_redaction(node, sources, [*secrets, *list_spec_secrets(specs)])
     metadata = describe_collection(cluster.cluster, name, DEFAULT_FILE, error)
     # The serving processes have priority.
     os.nice(10)

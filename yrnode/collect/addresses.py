@@ -1,0 +1,111 @@
+"""Replace the IP addresses in an archive that do not belong to the cluster, because they may be those of clients.
+
+Logs name a client in many forms, so every address is replaced unless there is a reason to keep it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import re
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
+
+Address = IPv4Address | IPv6Address
+
+_IPV4 = re.compile(r"(?<!\d)(?<!\d\.)(?:\d{1,3}\.){3}\d{1,3}(?![\dA-Za-z]|\.\d)", re.ASCII)
+_IPV6 = re.compile(
+    r"(?<![\da-f])(?:[23][\da-f]{3}|f[c-e][\da-f]{2}|64(?=:ff9b)|::ffff)(?::[\da-f]{0,5}){2,8}",
+    re.IGNORECASE | re.ASCII,
+)
+"""Only the ranges in use, because a name such as `add::face` is a valid address too. A port may follow."""
+_NETMASK = re.compile(r"255\.255\.\d+\.\d+")
+_CONTEXT_LENGTH = 64
+_CONTEXT_WORD = re.compile(
+    r"(?P<client>client|forwarded|real.ip|\bfrom\b|\bsrc\b|peer|remote.addr)"
+    r"|(?P<npu>device.?ip|npu.?ip|hccl|hccp|adxl|hixl)"
+    r"|(?P<version>version|release|cann\b|toolkit|nnal|driver|firmware|torch|==)",
+    re.IGNORECASE,
+)
+_PART_OF_NAME = re.compile(r"(?:[A-Za-z][._]|\bv|\w[/-])$")
+_NAME_OF_ADDRESS = re.compile(r"(?:addr|address|\bip|host|https?)\W*$", re.IGNORECASE)
+_ACCESS_LINE = re.compile(r"(?::\d+)? - ")
+"""What follows the client in the access log of uvicorn or nginx."""
+_PORT = re.compile(r"""(?::|['"], )\d""")
+
+
+class AddressFilter:
+    """Replaces each foreign address by a name of its own, so that one client can still be followed through the logs.
+
+    `own`: texts with the addresses to keep. `of_npus`: the NPUs' addresses and netmasks, as the driver shows them.
+    """
+
+    def __init__(self, own: Iterable[str], of_npus: str = "") -> None:
+        own_addresses = {address for text in own for address in _find_addresses(text)}
+        npu_addresses = set(_find_addresses(of_npus))
+        self._kept = own_addresses | npu_addresses
+        # The NPUs of other nodes are in the same networks, but clients may share one with the nodes.
+        networks = _list_networks(npu_addresses, set(_NETMASK.findall(of_npus)))
+        self._npu_networks = [each for each in networks if not any(address in each for address in own_addresses)]
+        self._names: dict[Address, str] = {}
+        self._numbers = itertools.count(1)
+
+    def __call__(self, text: str) -> str:
+        return _IPV6.sub(self._replace, _IPV4.sub(self._replace, text))
+
+    def _replace(self, match: re.Match[str]) -> str:
+        address, rest = _parse_address(match[0])
+        if address is None or self._is_kept(address, match):
+            return match[0]
+        if address not in self._names:
+            # Several threads filter at once.
+            self._names.setdefault(address, f"address-{next(self._numbers)}")
+        return self._names[address] + rest
+
+    def _is_kept(self, address: Address, match: re.Match[str]) -> bool:
+        if address in self._kept or address.is_loopback or address.is_unspecified or address.is_multicast:
+            return True
+        if isinstance(address, IPv6Address):
+            return False
+        if address.is_reserved:
+            # It is a netmask, or the broadcast address.
+            return True
+        before = match.string[max(0, match.start() - _CONTEXT_LENGTH) : match.start()].rpartition("\n")[2]
+        subject = next((word.lastgroup for word in reversed(list(_CONTEXT_WORD.finditer(before)))), None)
+        if subject == "client" or _ACCESS_LINE.match(match.string, match.end()):
+            return False
+        if subject == "npu" or any(address in network for network in self._npu_networks):
+            return True
+        if _NAME_OF_ADDRESS.search(before) or _PORT.match(match.string, match.end()):
+            return False
+        return _is_version(address, is_named=subject == "version" or bool(_PART_OF_NAME.search(before)))
+
+
+def _is_version(address: IPv4Address, *, is_named: bool) -> bool:
+    """Whether the numbers are those of a version such as 8.3.0.1. `is_named`: the text before them suggests one."""
+    major, minor, patch, build = address.packed
+    if major == 10 or major >= 100:
+        return False
+    return is_named or (patch == 0 and max(major, minor, build) < 30)
+
+
+def _parse_address(text: str) -> tuple[Address | None, str]:
+    """Return the address at the beginning of the text, and the rest. uvicorn appends a port without brackets."""
+    for written in (text, text.rpartition(":")[0]):
+        with contextlib.suppress(ValueError):
+            return ipaddress.ip_address(written), text[len(written) :]
+    return None, text
+
+
+def _find_addresses(text: str) -> Iterator[Address]:
+    found = (_parse_address(written)[0] for written in (*_IPV4.findall(text), *_IPV6.findall(text)))
+    return filter(None, found)
+
+
+def _list_networks(addresses: Iterable[Address], netmasks: Iterable[str]) -> set[IPv4Network]:
+    networks = set()
+    for address, netmask in itertools.product(addresses, netmasks):
+        with contextlib.suppress(ValueError):
+            networks.add(IPv4Network(f"{address}/{netmask}", strict=False))
+    return networks
