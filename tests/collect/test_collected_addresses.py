@@ -28,7 +28,6 @@ NPUS = "address_0=29.1.2.3\nnetmask_0=255.255.255.0\naddress_1=10.0.0.50\nnetmas
         "refused a request from {}: the API key is wrong",
         "vLLM version 0.23: lost a request of client {}.",
         '{{"version": "0.7.0", "client": "{}", "count": 1}}',
-        '{{"version": "0.7.0", "address": "{}"}}',
         "X-Forwarded-For: 10.0.0.1, {}",
         "IN=eth0 SRC={} DST=10.0.0.1",
     ],
@@ -41,6 +40,7 @@ def test_a_client_is_replaced(line, client):
     ("line", "expected"),
     [
         ("('8.3.0.1', 4711) [2001:db8::9]:80 2001:db8::9:0", "('address-1', 4711) [address-2]:80 address-3"),
+        ('{"version": "0.7.0", "address": "11.0.0.5"}', '{"version": "0.7.0", "address": "address-1"}'),
         ("::ffff:10.0.0.9 and ::ffff:a00:9", "::ffff:address-1 and address-2"),
         (r"line\n10.0.0.9 1.2.3.4 10.0.0.9 fe80::1%eth0", r"line\naddress-1 address-2 address-1 address-3%eth0"),
     ],
