@@ -42,6 +42,7 @@ ARGUMENTS = {
     "recover-etcd": ("recover-etcd", "--dry-run"),
     "drill": ("drill", "kill", "nothing", "--yes", "--timeout", "1s"),
     "clean": ("clean",),
+    "etcdctl": ("etcdctl", "version"),
     "collect": ("collect",),
     "apply": ("apply", "--dry-run"),
     "rollout": ("rollout", "--yes"),

@@ -225,9 +225,9 @@ def test_an_invalid_file_of_another_node_is_a_gap(sent):
 
 @pytest.mark.parametrize("command", [("logs", RANK), ("collect", "--all"), ("verify", "--all")])
 async def test_without_certificates_there_is_one_line_and_no_archive(lab, command):
-    lab.file.write_text(lab.file.read_text().replace("tls: ./ca/all, ", ""))
+    lab.file.write_text(lab.file.read_text().replace("tls: ./ca/all, ", "") + "network: {trusted: true}\n")
     code, out, err = await run_process(*command, *lab.on_n0, cwd=lab.where)
-    assert (code, out, err.count("\n"), "see yrnode certs --shared" in err) == (2, "", 1, True)
+    assert (code, out, err.count("\n"), "name them in etcd.tls" in err) == (2, "", 1, True)
     assert not list(lab.where.glob("*.tar.gz*"))
 
 

@@ -83,7 +83,7 @@ def test_check_of_a_good_file(run_main, tmp_path):
     assert (code, err) == (0, "")
     assert out.startswith(f"{file}: valid: cluster lab, nodes n0, n1, groups serve\n")
     assert "warning   this host: " in out
-    assert "warning   etcd access: " in out, "this needs the file only"
+    assert "good      etcd access: with a client certificate in a new cluster; an old one needs" in out
     code, out, _ = run_main("check", "--config", file, "-o", "json")
     assert (code, json.loads(out)["ok"], json.loads(out)["errors"]) == (0, True, [])
 

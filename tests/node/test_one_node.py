@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import http.client
 import json
 import os
 import signal
 import socket
+import ssl
 from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster_file import node_file
+from tests.support.cluster_file import DEFAULT_SECURITY, node_file
+from tests.support.etcd import encoded, post
 from tests.support.node import RunningNode, yrnode
 from tests.support.prometheus import expressions, unknown
 from tests.support.revisions import read_file
@@ -22,7 +22,7 @@ from yrnode.process import process_table
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(cache=True), ready=True) as node:
+    with yrnode(node_file(cache=True).changed(DEFAULT_SECURITY), ready=True) as node:
         yield node
 
 
@@ -68,16 +68,21 @@ def test_alerts_and_dashboard_use_only_existing_metrics(node: RunningNode) -> No
     assert {e: found for e in expressions() if (found := unknown(e, page))} == {}
 
 
-def test_etcd_rejects_requests_for_another_host(node: RunningNode) -> None:
-    port = read_file(node)["etcd"]["client_port"]
-    for host, code in (("attacker.example", 421), ("localhost", 200), (f"127.0.0.1:{port}", 200)):
-        call = http.client.HTTPConnection("127.0.0.1", port, timeout=scale(5))
-        with contextlib.closing(call):
-            headers = {"Host": host, "Origin": "http://attacker.example", "Content-Type": "text/plain"}
-            call.request("POST", "/v3/kv/range", '{"key":"YQ=="}', headers)
-            answer = call.getresponse()
-            # a browser sends the request of a foreign page, but does not let the page read the response
-            assert (answer.status, answer.getheader("Access-Control-Allow-Origin")) == (code, None)
+def test_etcd_serves_only_clients_with_the_certificate_of_the_node(node: RunningNode) -> None:
+    url = f"https://127.0.0.1:{read_file(node)['etcd']['client_port']}"
+    certs = node.home / "certs"
+    context = ssl.create_default_context(cafile=certs / "ca.crt")
+    request = (
+        f"https://127.0.0.1:{file['etcd']['client_port']}",
+        "kv/range",
+        {"key": encoded("a")},
+        scale(5),
+        context,
+    )
+    with pytest.raises(OSError, match=r"(?i)certificate|EOF|reset|pipe"):
+        post(*request)
+    context.load_cert_chain(certs / "node.crt", certs / "node.key")
+    assert post(*request)["header"]
 
 
 def test_the_second_identical_prompt_hits_the_external_cache(node: RunningNode) -> None:

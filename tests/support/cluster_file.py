@@ -28,6 +28,8 @@ SMALL_WORKER = {
 }
 DEFAULT_WORKER_TIMES = {"datasystem.node_timeout": REMOVED, "datasystem.node_dead_timeout": REMOVED}
 """Changes for several workers, so that a busy machine does not cost one of them its place in the ring."""
+DEFAULT_SECURITY = {"network.trusted": REMOVED}
+"""Changes that give etcd its default certificates. Several nodes then need `yrnode certs --install`."""
 NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
 """The `checks` of a test that takes the requests or tokens of a rank for its own."""
 RARE_TESTS = {"rank.canary": {"period": "30m"}, "rank.cache": {"period": "30m"}, **NO_PROBES}
@@ -116,6 +118,7 @@ def cluster_file(
 
     `args` are further flags of that group. `at` gives each node's address. `keys` are set at the top of the file.
     From the port `first` on, etcd gets two ports, the worker and the API one each, and the ranks the rest.
+    The network is trusted, so that tests can use etcd without certificates; see `DEFAULT_SECURITY`.
     """
     first = first or free_everywhere(nodes, 4 + ranks)
     client, peer, worker, api, rank = range(first, first + 5)
@@ -125,6 +128,7 @@ def cluster_file(
         nodes={name: {"address": at(i), **_own_keys(f"{at(i)}:{api}", f"./{name}")} for i, name in enumerate(names)},
         bin={"vllm": ["python", "-m", "yrnode.fake_vllm"]},
         etcd={"nodes": ["n0"], "client_port": client, "peer_port": peer},
+        network={"trusted": True},
         datasystem={"port": worker, **SMALL_WORKER} if cache else False,
         groups={"serve": fake_group(dict.fromkeys(names, ranks), rank, cache=cache, args=args)},
     )

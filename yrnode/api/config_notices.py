@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from yrnode.config.bare_proxy import BARE_PROXY, BARE_PROXY_ADVICE
-from yrnode.config.etcd_access import ACCEPTANCE, DANGER
+from yrnode.config.etcd_access import ACCEPTANCE, DANGER, SECURE_COMMAND
 from yrnode.config.router import CLOSING, OPEN_ENTRY
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
@@ -83,7 +83,7 @@ NOTICES = {
         _APPLY,
         "yrnode rollout etcd",
     ),
-    "open-etcd": (f"{_OPEN_ETCD}; enable certificates, or {ACCEPTANCE}", "yrnode certs --shared"),
+    "open-etcd": (f"{_OPEN_ETCD}; enable certificates, or {ACCEPTANCE}", SECURE_COMMAND),
     "open-external-etcd": (f"{_OPEN_ETCD}; let it require one and name it in etcd.tls, or {ACCEPTANCE}",),
     "open-entry": (f"{OPEN_ENTRY}; {CLOSING}",),
 }

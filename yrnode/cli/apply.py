@@ -14,6 +14,7 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json
 from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
+from yrnode.config.etcd_access import SECURE_COMMAND
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
@@ -50,6 +51,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="only on this node, while it is stopped: for addresses, ports and other keys of etcd",
     )
+    parser.add_argument(
+        "--secure",
+        action="store_true",
+        help="with --local: turn on etcd's certificates and the cache's keys in a cluster from 0.6.0 or earlier; "
+        "the default of FILE is then the current revision",
+    )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -58,16 +65,20 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("yrnode apply: --revision cannot be combined with FILE or --local")
     if args.add_relay and (args.file or args.local or args.revision):
         raise UsageError("yrnode apply: --add-relay cannot be combined with FILE, --revision or --local")
+    if args.secure and not args.local:
+        local = "or stop all nodes, and run on each: yrnode apply --local --secure"
+        raise UsageError(f"yrnode apply: --secure needs a stop of the cluster; run {SECURE_COMMAND}, {local}")
     if args.local and args.rollout:
         raise UsageError("yrnode apply: --rollout needs a running yrnode, and --local a stopped one")
     if read_traffic_options(args) != TrafficCheckOptions() and not args.rollout:
         raise UsageError("yrnode apply: --traffic-check and --traffic-timeout need --rollout")
-    body = _build_request(args)
     if args.local:
         # Imported here, because it loads most of the daemon.
         from yrnode.cli.apply_local import apply_locally
 
-        return apply_locally(args, body["file"], body["text"])
+        # The node's own file may be older than the current revision.
+        return apply_locally(args, **({} if args.secure and not args.file else _build_request(args)))
+    body = _build_request(args)
     client = DaemonClient(locate_daemon(args, warn=False), APPLY_TIMEOUT_S)
     result: ComparedFileJson = client.post("/control/apply", {**body, "dry_run": True})
     rejected: dict[str, str] = {}

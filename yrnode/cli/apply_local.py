@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import getpass
+import shlex
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -15,14 +16,15 @@ from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
-from yrnode.config.etcd_access import describe_opening
+from yrnode.config.etcd_access import INSTALL_COMMAND, OUTAGE, describe_opening, describe_securing
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
-from yrnode.model.revision import Revision, RolloutRequest
+from yrnode.model.revision import Revision, RolloutRequest, name_revision
 from yrnode.node.operator.apply import reject_closed_entry, reject_fixed_changes, reject_redacted_secrets
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.security import lacks_default_certificates
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
 from yrnode.process.lock import is_node_locked, lock_node
 from yrnode.programs.base.preflight.directories import is_node_running
@@ -30,29 +32,32 @@ from yrnode.programs.etcd import etcd_data_dir
 from yrnode.programs.etcd.etcd_data_dir import MEMBERSHIP_FILE
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.spec.hash_seeds import choose_hash_seeds, has_overriding_program
+from yrnode.store.connect import describe_missing_certificates
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import LocalApplyJson
 
 
-def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
+def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> int:
+    """Save `text` as a revision. Without it, the current text is saved again."""
     local = find_local_config(args.config, args.node)
     renderer = local.renderer
     current = local.current
-    if not local.saved.current and text != current.text:
+    file, text = (file, text) if text else (name_revision(current.id), current.text)
+    secures = args.secure and not current.is_secured
+    is_changed = text != current.text or secures
+    if not local.saved.current and is_changed:
         raise UsageError(f"apply --local: node {renderer.node} has no revision yet; it starts from {renderer.file}")
-    if is_node_locked(renderer.state_dir) or is_node_running(
-        create_host(local.cluster, renderer.node, {}, scripts=())
-    ):
+    # The plan for --secure is read before the stop that it names.
+    if not (args.secure and (args.dry_run or not is_changed)) and _is_running(local):
         raise CommandFailed(
             "apply --local: yrnode or its components run on this node; first run: systemctl stop yrnode"
         )
-    is_changed = text != current.text
     applied_by = f"{getpass.getuser()} on {renderer.node}"
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
     )
-    revision = replace(revision, is_secured=current.is_secured)
+    revision = replace(revision, is_secured=current.is_secured or args.secure)
     files = RevisionFiles(renderer.state_dir)
     saved = filter(None, map(files.load_text, reversed(files.list_ids())))
     revision = renderer.interpret_text(revision, [*saved, current], file)
@@ -61,7 +66,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)
-    if is_changed:
+    if text != current.text:
         reject_closed_entry(renderer.load_revision(current, old), new, file)
     # Each node decides this alone, and all must arrive at the same ID.
     if current.hash_seeds and not has_overriding_program(new, renderer.caller_env):
@@ -77,6 +82,13 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     print_progress(args, title, *format_changes(changes))
     if warning := describe_opening(old, new):
         print_progress(args, f"warning: {warning}")
+    if secures:
+        print_progress(args, *describe_securing(old, new), OUTAGE)
+    missing = is_changed and not new.has_own_certificates and lacks_default_certificates(new)
+    if missing and args.dry_run:
+        print_progress(args, f"before the stop, create and copy the certificates on one node: {INSTALL_COMMAND}")
+    elif missing:
+        raise UsageError(describe_missing_certificates(new, f" --config {shlex.quote(file)}" if args.file else ""))
     if needs_new_etcd := _needs_new_etcd(old, new, renderer.node):
         print_progress(
             args, "etcd's members change: its data is moved aside, and the nodes write theirs to a new etcd"
@@ -97,6 +109,11 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     result: LocalApplyJson = {"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}
     print_json(args, result)
     return 0
+
+
+def _is_running(local: LocalConfig) -> bool:
+    host = create_host(local.cluster, local.renderer.node, {}, scripts=())
+    return is_node_locked(local.renderer.state_dir) or is_node_running(host)
 
 
 def _needs_new_etcd(old: Cluster, new: Cluster, node: str) -> bool:

@@ -16,10 +16,14 @@ from yrnode.config.certificates import read_expiry
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CA, CERTS_DIR
 from yrnode.config.load import load_cluster
-from yrnode.config.local_node import find_interface
+from yrnode.config.local_node import find_interface, list_local_nodes
 from yrnode.config.paths import find_file
+from yrnode.deploy.hosts.certificate_copies import install_certificates
+from yrnode.deploy.hosts.fleet import format_by_node
 from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
+from yrnode.model.text import shorten_names
+from yrnode.node.revisions.files import RevisionFiles
 from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, are_different_authorities, issue_certificates
 
 if TYPE_CHECKING:
@@ -40,7 +44,7 @@ OMITTED = "The running revision has nodes that this file lacks. If they stay, co
 RESTART = """\
 If the cluster has run before, this interrupts the service. Run each command on all nodes before the next one:
   systemctl stop yrnode
-  yrnode apply --local
+  yrnode apply --local{options}
   systemctl start yrnode"""
 
 
@@ -50,6 +54,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="write one directory for all nodes, spares included, instead of one for each; later runs keep this form",
     )
+    parser.add_argument(
+        "--install",
+        action="store_true",
+        help="also copy the files to the nodes, over ssh; for a node that is not reached, print the command",
+    )
     parser.epilog = (
         "The CA and all files are written to the directory ca beside the cluster file. Keep a backup of it: its "
         "ca.key signs the certificates of new nodes and the renewed ones. Existing keys are kept."
@@ -58,22 +67,30 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @exit_on_signals()
 def run(args: argparse.Namespace) -> int:
-    """Create the files, and print the command that copies them to each node."""
+    """Create the files, and copy them to each node, or print the command for that."""
     file = Path(find_file(args.config)).absolute()
     written = load_cluster(file)
-    try:
-        running = find_running_config(args).cluster
-    except UsageError:
-        running = written
+    running, home = written, file.parent if args.install and list_local_nodes(written) else CERTS_DIR.parent
+    has_run = False
+    with contextlib.suppress(UsageError):
+        config = find_running_config(args)
+        if has_run := bool(config.revisions):
+            running, home = config.cluster, Path(RevisionFiles(config.location.state_dir).load_state().file).parent
     # A new node needs its files before `apply`, and a node that the file lacks needs them until then.
-    etcd = written.etcd if written.etcd.tls else running.etcd
+    etcd = written.etcd if written.etcd.tls or running.has_own_certificates else running.etcd
     cluster = written.model_copy(update={"nodes": running.nodes | written.nodes, "etcd": etcd})
-    destination = _find_destination(cluster)
+    is_default = written.etcd.tls is None and not written.network.trusted
+    if args.install and is_default and written.has_one_node and not written.etcd.external:
+        raise UsageError("certs: a single node creates its own certificates; --install is for several, or etcd.tls")
+    destination = _find_destination(cluster, home if args.install else CERTS_DIR.parent)
     ca_dir = file.parent / "ca"
-    is_shared = args.shared or (ca_dir / SHARED).exists()
+    is_shared = args.shared or (ca_dir / SHARED).exists() or (args.install and not ca_dir.exists())
     sources = {name: f"{SHARED if is_shared else name}/{destination.name}" for name in cluster.nodes}
     addresses = group_pairs((source, cluster.nodes[name].address) for name, source in sources.items())
     title = RENEWED if (ca_dir / CA_KEY).exists() else CREATED
+    if args.install and title == CREATED and (destination / CA).exists():
+        advice = f"run this on the machine that has the directory ca, or put that in {file.parent}"
+        raise UsageError(f"certs: this node already has certificates in {destination}; {advice}")
     issue_certificates(ca_dir, addresses)
     valid_until = time.strftime("%Y-%m-%d", time.gmtime(read_expiry(ca_dir / CA)))
     commands = {
@@ -88,23 +105,31 @@ def run(args: argparse.Namespace) -> int:
     lines += [BACKUP.format(ca_dir=ca_dir, key=CA_KEY), ADDING]
     if running.nodes.keys() - written.nodes.keys():
         lines.append(OMITTED)
-    lines += ["Copy the files to the nodes:", *(f"  {command}" for command in commands.values())]
-    if cluster.etcd.tls is None:
+    if args.install:
+        failures = install_certificates(written, {n: ca_dir / sources[n] for n in written.nodes}, destination)
+        if installed := [name for name in written.nodes if name not in failures]:
+            lines.append(f"Installed in {destination} on {shorten_names(installed)}.")
+        lines += (f"NOT installed on {line}" for line in format_by_node(failures.items()))
+        commands = {name: commands[name] for name in failures}
+    if commands:
+        lines += ["Copy the files to the nodes:", *(f"  {command}" for command in commands.values())]
+    needs_key = cluster.etcd.tls is None and not (args.install and is_default)
+    if needs_key:
         lines += [f"Then set `tls: {destination}` under `etcd:` in the cluster file of every node."]
-    if running.etcd.tls is None:
-        lines.append(RESTART)
+    if (running.etcd.tls is None or running.has_own_certificates) and (has_run or needs_key):
+        lines.append(RESTART.format(options="" if needs_key or running.is_secured else " --secure"))
     result: CertificatesJson = {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}
     print_result(args, result, lines)
     return 0
 
 
-def _find_destination(cluster: Cluster) -> Path:
-    """Return the directory in which every node expects its certificates."""
+def _find_destination(cluster: Cluster, home: Path) -> Path:
+    """Return the directory in which every node expects its certificates. `home`: that of its cluster file."""
     if cluster.etcd.external:
         raise UsageError("etcd.external: yrnode does not run this etcd; create its certificates where it is managed")
     tls = cluster.etcd.tls
     if tls is None:
-        return CERTS_DIR
+        return home / CERTS_DIR.name
     if tls.directory is None:
         raise UsageError(f"etcd.tls names files of another CA; renew them there, or write `tls: {CERTS_DIR}`")
     return tls.directory

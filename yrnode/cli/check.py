@@ -17,7 +17,7 @@ from yrnode.cli.running_config import describe_file_difference, read_file_as_app
 from yrnode.cli.table import print_result
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
-from yrnode.config.load import ClusterFile
+from yrnode.config.load import ClusterFile, load_cluster
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.config.routed_groups import build_router_layout
@@ -27,6 +27,8 @@ from yrnode.model.layout import name_service
 from yrnode.model.roles import Roles
 from yrnode.model.text import sanitize_text
 from yrnode.node.operator.host_check import check_node, create_context
+from yrnode.node.revisions.open_cluster import has_open_etcd
+from yrnode.node.revisions.security import lacks_default_certificates
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
 from yrnode.programs.base.checks.address import check_address
@@ -246,6 +248,9 @@ def _check_host(file: ClusterFile, args: argparse.Namespace) -> tuple[list[Findi
             raise
         return _report_unchecked_host(cluster, str(e), is_node=args.trial or bool(list_local_nodes(cluster))), []
     is_here = find_interface(cluster.nodes[node].address) is not None
+    if is_here and not cluster.has_own_certificates and lacks_default_certificates(cluster):
+        written = load_cluster(file.path)
+        cluster = written if has_open_etcd(written) else cluster
     context = create_context(cluster, node, file.text, is_here=is_here, is_trial=args.trial)
     host, specs = context.host, context.specs
     notes = [*describe_proxy_variables(host, specs), *preflight.describe_variables(host, specs)]

@@ -7,6 +7,7 @@ import asyncio
 import logging
 import math
 import os
+import shlex
 import signal
 from collections import defaultdict
 from collections.abc import Sequence
@@ -27,7 +28,7 @@ from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
-from yrnode.config.paths import CONTROL_SOCKET, INSTALL_DIR
+from yrnode.config.paths import CONTROL_SOCKET, DEFAULT_FILE, INSTALL_DIR
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import name_revision
@@ -39,7 +40,9 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.deploy_watch import is_lease_held
 from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.open_cluster import find_open_cluster
 from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.security import lacks_default_certificates
 from yrnode.node.revisions.served_files import has_served
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.process.launch import InstanceOwner
@@ -52,8 +55,9 @@ from yrnode.programs import secret_files
 from yrnode.programs import specs as components
 from yrnode.programs.base.checks.mount import find_mount_point, ping_mount
 from yrnode.programs.base.preflight.directories import is_node_running
+from yrnode.programs.etcd.certificate_authority import create_own_certificates, has_usable_certificates
 from yrnode.programs.known_secrets import KnownSecrets
-from yrnode.store.connect import check_client_settings
+from yrnode.store.connect import check_client_settings, describe_missing_certificates
 from yrnode.store.credentials import Credentials
 from yrnode.telemetry import systemd_library
 from yrnode.telemetry.log import configure_logging
@@ -82,7 +86,7 @@ def run_daemon(
     before anything has started.
     """
     systemd_library.LIBRARY.load()
-    local = find_local_config(args.config, args.node, _wait_for_mount)
+    local = _require_certificates(find_local_config(args.config, args.node, _wait_for_mount))
     secrets = KnownSecrets()
     own = get_node_directories(local.cluster, local.renderer.node)
     owner = InstanceOwner(f"{local.cluster.cluster}/{local.renderer.node}", own.state_dir, own.run_dir)
@@ -91,6 +95,7 @@ def run_daemon(
         library = create_library(local, loaded, secrets)
         configure_logging(redact=secrets)
         migrate_state_dir(owner)
+        _prepare_own_certificates(local.cluster, local.renderer.node)
         for line in warnings:
             log.warning("check: %s", line)
         for line in local.renderer.parse_file(local.current, name_revision(local.current.id)).warnings:
@@ -117,6 +122,35 @@ def _wait_for_mount(key: str, path: Path) -> None:
         # After a timeout of the start, the next daemon would wait for the same mount.
         send_notification(STATUS=reason, EXTEND_TIMEOUT_USEC=str(int(4 * MOUNT_REPORT_PERIOD_S * 1e6)))
         log.warning("%s", reason)
+
+
+def _require_certificates(local: LocalConfig) -> LocalConfig:
+    """Raise UsageError if a node lacks the default certificates, unless it joins a cluster that runs without any."""
+    cluster, renderer = local.cluster, local.renderer
+    if cluster.has_own_certificates or not lacks_default_certificates(cluster):
+        return local
+    options = "" if renderer.file == DEFAULT_FILE else f" --config {shlex.quote(renderer.file)}"
+    problem = describe_missing_certificates(cluster, options)
+    if local.saved.current:
+        raise UsageError(problem)
+    joining = local.leave_open()
+    # `deploy` has read the mark on the other hosts, and would have brought certificates.
+    is_deployed = INSTALL_DIR.is_dir() and is_lease_held()
+    is_running = is_node_running(components.create_host(cluster, renderer.node, os.environ, scripts=()))
+    if is_deployed or is_running or find_open_cluster(joining.cluster, renderer.node):
+        return joining
+    raise UsageError(f"{problem}; to join an existing cluster that has none, start its other nodes first")
+
+
+def _prepare_own_certificates(cluster: Cluster, node: str) -> None:
+    """Create the certificates of a single node if they are missing, damaged or for another address."""
+    directory = cluster.etcd.tls.directory if cluster.etcd.tls and cluster.has_own_certificates else None
+    address = cluster.nodes[node].address
+    if directory is not None and not has_usable_certificates(directory, address):
+        try:
+            create_own_certificates(directory, address)
+        except OSError as e:
+            raise UsageError(f"state_dir: cannot write etcd's certificates to {directory}: {e.strerror}") from None
 
 
 def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[str]]:
@@ -232,6 +266,8 @@ class _Daemon:
     async def _serve_peers(self, api: ApiServer, node: NodeHandle) -> None:
         """Serve the API for other nodes if there are certificates. It is never served without TLS."""
         tls = self.cluster.etcd.tls
+        if self.cluster.has_own_certificates:
+            return
         if tls and tls.cert and (context := Credentials(tls.ca, tls.cert, tls.key).server_context()):
             renderer = self.library.renderer
             get_cluster = self.library.get_running_cluster

@@ -17,7 +17,7 @@ TASKS = {
         "import": "10.0.0.1/start.sh 10.0.0.2/start.sh",
         "deploy": "cluster.yaml",
         "check": "--all --config cluster.yaml",
-        "certs": "--shared",
+        "certs": "--install",
         "files": "./yrnode-files",
         "run": "--config cluster.yaml",
     },
@@ -46,6 +46,7 @@ TASKS = {
         "pause": "serve --reason debugging",
         "resume": "serve",
         "clean": "--dry-run",
+        "etcdctl": "endpoint status",
     },
     "Recover from a machine failure": {
         "replace": "npu3 npu9",

@@ -24,10 +24,7 @@ COMMANDS = {
     "deploy": ("deploy", "install and start a cluster over ssh; also add hosts and upgrade yrnode"),
     "files": ("files", "write out the systemd unit, example cluster files, alerts and the dashboard"),
     "check": ("check", "validate the cluster file, and check whether this host can run its part of it"),
-    "certs": (
-        "certs",
-        "create or renew etcd's certificates; without them every host on the network can control the cluster",
-    ),
+    "certs": ("certs", "create, install or renew etcd's certificates for several nodes"),
     "render": ("render", "show the exact command lines, environments and files of all components"),
     "import": ("import_scripts", "create a cluster file from the vLLM-Ascend scripts, without running them"),
     "status": ("status", "show whether the cluster serves, what is wrong, and what to do"),
@@ -48,6 +45,7 @@ COMMANDS = {
     "drain": ("drain", "remove a node's ranks from the router, finish their requests, and stop them"),
     "fence": ("control", "declare a node powered off, so that the others no longer wait for it"),
     "recover-etcd": ("recover_etcd", "start a new etcd on this node, if the machines of the old one are dead"),
+    "etcdctl": ("etcdctl", "run etcdctl with the address and the certificates of the cluster's etcd"),
     "notify": ("notify", "show whether notifications arrive, or send a test message"),
     "replace": ("replace", "move all roles of a node to a spare; a running node is drained first"),
     "drill": ("drill", "inject one fault, and measure how fast it is detected and repaired"),
@@ -85,7 +83,12 @@ class CommandParser(argparse.ArgumentParser):
             action = self._option_string_actions.get(word)
             if action and (action.nargs, action.metavar) == ("?", "TIME") and following[:1].isalpha():
                 words[at] = f"{word}={action.const}"
-        return super().parse_known_args(words, namespace)
+        parsed, unknown = super().parse_known_args(words, namespace)
+        if self.get_default("passed_words") is None:
+            return parsed, unknown
+        # The command passes them on to another program.
+        parsed.passed_words = unknown
+        return parsed, []
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{self.prog}: {message}; see {self.prog} --help")

@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 
 from yrnode.cli.client import read_response
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_access import SECURE_COMMAND
 from yrnode.config.ports import find_peer_port
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
@@ -46,7 +47,11 @@ class PeerClient:
     def __init__(self, cluster: Cluster, command: str, alternative: str) -> None:
         tls = cluster.etcd.tls
         if tls is None or tls.cert is None:
-            cure = "name them in etcd.tls" if cluster.etcd.external else "see yrnode certs --shared"
+            cure = (
+                "name them in etcd.tls"
+                if cluster.etcd.external or cluster.network.trusted
+                else f"see {SECURE_COMMAND}"
+            )
             raise UsageError(f"{command}: other nodes are reached only with certificates: {cure}; or {alternative}")
         try:
             self._context = Credentials(tls.ca, tls.cert, tls.key).load_context()

@@ -13,7 +13,7 @@ from pathlib import Path
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
-from yrnode.config.etcd_security import secure_file
+from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.hash_seeds import assign_hash_seeds
@@ -28,7 +28,8 @@ from yrnode.model.revision import Revision, get_number, list_hashes, name_revisi
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
-from yrnode.node.revisions.startup import keep_reading, keep_security
+from yrnode.node.revisions.security import keep_security
+from yrnode.node.revisions.startup import keep_reading
 from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host, list_present_scripts
@@ -172,11 +173,12 @@ def _read_with_applied_reading(args: argparse.Namespace) -> ClusterFile:
     found = read_file_to_run(args.config)
     try:
         state_dir = locate_daemon(args, warn=False).state_dir
-        return threads.call_with_timeout(lambda: keep_reading(found, state_dir), _TIMEOUT_S) or found
+        read = threads.call_with_timeout(lambda: keep_security(keep_reading(found, state_dir), state_dir), _TIMEOUT_S)
+        return read or found
     except (OSError, UsageError):
         # This host is no node of the cluster, or the user cannot read its state.
         found.reject_relay_errors()
-        return secure_file(found)
+        return replace(found, cluster=secure_cluster(found.cluster, found.path.absolute().parent))
 
 
 def describe_file_difference(args: argparse.Namespace) -> list[str]:

@@ -15,6 +15,7 @@ from yrnode.collect.collector import Source, SourceUnavailable, read_both_ends, 
 from yrnode.collect.parser_inputs import list_driver_sources, list_vllm_sources
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently
+from yrnode.model.errors import UsageError
 from yrnode.model.json_text import decode_body
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
@@ -212,7 +213,10 @@ def _list_limits(state_dir: Path) -> Iterator[str]:
 async def _read_etcd(cluster: Cluster | None) -> bytes:
     if cluster is None:
         raise SourceUnavailable("the cluster file has errors, so the address of etcd is not known")
-    store = connect(cluster, timeout_s=ETCD_TIMEOUT_S)
+    try:
+        store = connect(cluster, timeout_s=ETCD_TIMEOUT_S)
+    except UsageError as e:
+        raise SourceUnavailable("; ".join(e.lines)) from None
     try:
         listing = await store.list(ClusterKeys(cluster.cluster).root)
     except StoreError as e:

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field
 
 from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
 from yrnode.config.deploy import Deploy
-from yrnode.config.etcd import Etcd
+from yrnode.config.etcd import DefaultTls, Etcd
 from yrnode.config.fields import (
     Address,
     Argv,
@@ -57,7 +57,8 @@ class Api(Model):
     """Address and port of status, metrics and the web page."""
     peer_port: Port = 8471
     """Port on the node's address for `yrnode logs`, `collect --all` and `verify --all` of other nodes. It is open
-    only with `etcd.tls`, and only to the certificates of the nodes. A component with the default port keeps it."""
+    only to the certificates of the nodes, and closed on a single node without `etcd.tls`. A component with the
+    default port keeps it."""
 
     @property
     def host(self) -> str:
@@ -148,8 +149,9 @@ class Network(Model):
     """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
     if nodes share a machine, or if the network answers ARP requests in their place."""
     trusted: bool = False
-    """Set to true to state that every host and user in the network may run programs as root on all nodes. It ends the
-    warnings about an etcd without `tls`, and protects nothing."""
+    """Set to true to state that every host and user in the network may run programs as root on all nodes. etcd then
+    has no certificates unless `etcd.tls` names them, and yrnode does not warn of that. A change that adds or removes
+    the certificates needs a stop of the cluster."""
 
 
 class CheckSettings(Model):
@@ -241,6 +243,11 @@ class Cluster(Model):
     @property
     def has_one_node(self) -> bool:
         return len(self.nodes) == 1
+
+    @property
+    def has_own_certificates(self) -> bool:
+        """Whether the daemon creates etcd's certificates. They serve only this host."""
+        return self.has_one_node and isinstance(self.etcd.tls, DefaultTls)
 
     @property
     def active_nodes(self) -> tuple[str, ...]:

@@ -50,6 +50,10 @@ class Tls(Model):
         return parent if (self.ca, self.cert, self.key) == (parent / CA, parent / CERT, parent / KEY) else None
 
 
+class DefaultTls(Tls):
+    """The certificates of a secured cluster whose file names none."""
+
+
 def _expand_directory(value: Any, info: ValidationInfo) -> Any:
     """Replace a directory by the three files in it."""
     if not isinstance(value, str) or not value:
@@ -90,8 +94,9 @@ class Etcd(Model):
     data_dir: Annotated[FilePath | None, Effect.CLUSTER_STOP] = None
     """etcd's data directory. `etcd` in `state_dir` when left out."""
     tls: Annotated[_TlsOrDirectory | None, Effect.CLUSTER_STOP] = None
-    """Certificates: the directory of `yrnode certs`, or PEM files. When left out, etcd uses plain HTTP, and every
-    host that reaches its port can change the configuration, and so run programs as root."""
+    """Certificates: the directory of `yrnode certs`, or PEM files. When left out: `certs` beside this file, or for a
+    single node in its `state_dir`. There are none with `external` or `network.trusted`, and in a cluster from yrnode
+    0.6.0 or earlier until `yrnode deploy --secure`. Then every host that reaches etcd can run programs as root."""
     auth: Annotated[Auth | None, Effect.CLUSTER_STOP] = None
     """User and password. None when left out."""
     client: Annotated[Literal["gateway", "etcd3"], Effect.CLUSTER_STOP] = "gateway"

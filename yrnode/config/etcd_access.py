@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd import DefaultTls
 from yrnode.config.layout import is_loopback, list_etcd_endpoints
 
 DANGER = "any host in the network can run programs as root on all nodes"
 ACCEPTANCE = "set network.trusted to true"
+INSTALL_COMMAND = "yrnode certs --install"
+SECURE_COMMAND = "yrnode deploy --secure"
+"""Gives an existing cluster the defaults of a new one."""
+OUTAGE = "OUTAGE: this needs a stop of all nodes; clients are served again when the ranks have loaded their weights"
 
 
 def list_open_endpoints(cluster: Cluster) -> list[str]:
@@ -28,4 +34,25 @@ def describe_opening(old: Cluster, new: Cluster) -> str:
     """Return a warning for a change that opens etcd to the network, as a second node does. Empty for any other."""
     if not needs_warning(new) or needs_warning(old):
         return ""
-    return f"without etcd.tls in this file, {DANGER}: see yrnode certs --shared"
+    return f"with this file, etcd has no certificates, so {DANGER}; to prevent that: {SECURE_COMMAND}"
+
+
+def describe_default_change(old: Cluster, new: Cluster) -> str:
+    """Explain a change of `etcd.tls` that the text of the file does not show. Empty for any other."""
+    if old.etcd.tls == new.etcd.tls or not any(isinstance(each.etcd.tls, DefaultTls) for each in (old, new)):
+        return ""
+    if new.etcd.tls is None:
+        return "with this file, etcd loses its default certificates"
+    is_shared = isinstance(new.etcd.tls, DefaultTls) and not new.has_one_node
+    return f"with this file, each node first needs certificates: {INSTALL_COMMAND}" if is_shared else ""
+
+
+def describe_securing(old: Cluster, new: Cluster) -> Iterator[str]:
+    """Yield what `--secure` changes, and what it leaves open."""
+    if new.etcd.tls and not old.etcd.tls:
+        yield "etcd gets certificates, and accepts no client without one; the revisions and records are kept"
+    elif not new.etcd.tls:
+        reason = "it is external" if new.etcd.external else "network.trusted is true"
+        yield f"etcd gets no certificates, because {reason}"
+    if new.datasystem.enabled:
+        yield "the cache workers get keys, and accept no client without them; the cached blocks are lost"

@@ -256,10 +256,10 @@ def list_etcd_nodes(cluster: Cluster) -> tuple[str, ...]:
 
 
 def get_etcd_listen_address(cluster: Cluster, node: str) -> str:
-    """Return the address that a node's etcd listens on: loopback for a single node without certificates."""
+    """Return the address that a node's etcd listens on: loopback for a single node without `etcd.tls`."""
     address = cluster.nodes[node].address
-    single = cluster.has_one_node and cluster.etcd.tls is None and not is_loopback(address)
-    return LOOPBACK if single else address
+    is_private = cluster.has_own_certificates or (cluster.has_one_node and cluster.etcd.tls is None)
+    return LOOPBACK if is_private and not is_loopback(address) else address
 
 
 def get_etcd_client_urls(cluster: Cluster) -> dict[str, str]:
@@ -290,16 +290,20 @@ def list_etcd_endpoints(cluster: Cluster) -> tuple[str, ...]:
 
 
 def build_etcdctl_command(cluster: Cluster, program: str = "etcdctl") -> str:
-    """Build the beginning of an etcdctl command for an operator. With users, etcdctl asks for the password of
-    root."""
+    """Build the beginning of an etcdctl command for an operator."""
+    return shlex.join([program, *list_etcdctl_flags(cluster, list_etcd_endpoints(cluster))])
+
+
+def list_etcdctl_flags(cluster: Cluster, endpoints: tuple[str, ...]) -> list[str]:
+    """List the flags with which etcdctl connects. With users, it asks for the password of root."""
     tls = cluster.etcd.tls
-    words = [f"--endpoints={','.join(list_etcd_endpoints(cluster))}"]
+    words = [f"--endpoints={','.join(endpoints)}"]
     if tls is not None:
         files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
         words += [f"--{flag}={path}" for flag, path in files.items() if path]
     if cluster.etcd.auth is not None:
         words.append("--user=root")
-    return shlex.join([program, *words])
+    return words
 
 
 def get_worker_address(cluster: Cluster, node: str) -> str:

@@ -65,7 +65,8 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
             add(service.port, f"service {name}", "services", name, "check")
     # A file may use the default port for something else.
     is_free = not any(use.first <= api.peer_port <= use.last for use in uses)
-    if cluster.etcd.tls and cluster.etcd.tls.cert and (is_free or "peer_port" in api.model_fields_set):
+    has_peer_api = cluster.etcd.tls and cluster.etcd.tls.cert and not cluster.has_own_certificates
+    if has_peer_api and (is_free or "peer_port" in api.model_fields_set):
         add(api.peer_port, PEER_API, *api_path, "peer_port")
     return uses
 

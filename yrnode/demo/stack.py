@@ -21,6 +21,7 @@ from typing import Any
 from packaging.requirements import Requirement
 from ruamel.yaml import YAML
 
+from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.programs import list_programs
 from yrnode.config.vllm_arguments import convert_to_args, normalize_flag
 from yrnode.model.errors import CommandFailed, UsageError
@@ -29,6 +30,7 @@ from yrnode.process import termination
 from yrnode.process.cleanup import orphans
 from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
 from yrnode.process.python_command import build_yrnode_command
+from yrnode.programs.etcd.certificate_authority import issue_certificates
 from yrnode.util.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
@@ -115,6 +117,9 @@ class DemoStack:
         elif has_relay:
             _use_relay(data)
         self.notes = [] if list_programs("dscli") else [_remove_cache(data)]
+        if nodes > 1:
+            addresses = [node["address"] for node in data["nodes"].values()]
+            issue_certificates(self.dir, {CERTS_DIR.name: addresses})
         YAML().dump(data, self.config)
         self._nodes = [f"n{i}" for i in range(nodes)]
         self.daemons: list[DemoDaemon] = []

@@ -38,6 +38,8 @@ CHECKS: tuple[Callable[[ConnectedHosts, CheckOptions], list[Finding]], ...] = (
     check_connections,
     check_rank_variables,
 )
+STOP = DeployPhase(steps.stop_unsecured_nodes, "the nodes stop, and are not secured yet")
+"""It comes before a deployment that secures running nodes. That one checks and plans again, with them stopped."""
 CHANGES = (
     DeployPhase(steps.announce_deployment, "nothing was changed"),
     DeployPhase(steps.install_on_hosts, "some files are copied; nothing was started or stopped"),

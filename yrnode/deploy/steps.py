@@ -80,12 +80,32 @@ def install_on_hosts(run: DeployRun) -> None:
     reject_blockers(findings, "nothing was started")
 
 
+def stop_unsecured_nodes(run: DeployRun) -> None:
+    """Stop the nodes that are to be secured. The CA is saved first, so that a failure of that stops nothing."""
+
+    def stop(node: DeployedNode) -> None:
+        node.stop(run.timeout_s)
+        run.hosts.report(f"{node.name}: stopped")
+
+    run.hosts.certificates.save()
+    run_on_all(run.hosts.select(run.plan.stopped), stop)
+
+
 def apply_to_stopped_cluster(run: DeployRun) -> None:
-    """Store the new file on the nodes of a stopped cluster, because their saved revision may be unable to start."""
+    """Store the new file on the nodes of a stopped cluster, because their saved revision may be unable to start.
+
+    So it is on a stopped node that is to be secured.
+    """
     hosts = run.hosts
-    if run.plan.is_stopped:
-        outdated = [n for n in hosts.nodes if n.inspection.revision and n.inspection.revision.text != hosts.file.text]
-        run_on_all(outdated, lambda node: node.run_yrnode("apply", "--local", "--yes"))
+
+    def apply(node: DeployedNode) -> None:
+        revision = node.inspection.revision
+        if node.needs_securing:
+            node.run_yrnode("apply", CLUSTER_FILE, "--local", "--secure", "--yes")
+        elif run.plan.is_stopped and revision and revision.text != hosts.file.text:
+            node.run_yrnode("apply", "--local", "--yes")
+
+    run_on_all(hosts.nodes, apply)
 
 
 def start_members(run: DeployRun) -> None:

@@ -65,6 +65,7 @@ class RenderedRevision:
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
     has_certificates: bool = False
+    is_secured: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""
     error: str = ""
     """Why the targets that use the scripts of `env_from` cannot start from it here."""

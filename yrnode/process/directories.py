@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 import struct
@@ -102,8 +103,14 @@ def _open_parent(directory: Path, spec: ComponentSpec) -> None:
 def renew_key_access(spec: ComponentSpec) -> None:
     """Let the component's user read its private key. Called again and again, because the file may be replaced."""
     if spec.account is not None and spec.private_key is not None and is_private(spec.private_key):
-        # Its owner and mode stay.
-        os.setxattr(spec.private_key, _ACCESS_ACL, _encode_acl(_READ | _WRITE, [spec.account.uid], _READ))
+        try:
+            # Its owner and mode stay.
+            os.setxattr(spec.private_key, _ACCESS_ACL, _encode_acl(_READ | _WRITE, [spec.account.uid], _READ))
+        except OSError as e:
+            if e.errno != errno.EOPNOTSUPP:
+                raise
+            # The file system has no ACLs.
+            os.chown(spec.private_key, spec.account.uid, -1)
 
 
 def _give_directories(spec: ComponentSpec, uid: int, gid: int) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd import DefaultTls
+from yrnode.config.etcd_access import ACCEPTANCE, DANGER, INSTALL_COMMAND
 from yrnode.config.layout import list_etcd_endpoints
 from yrnode.model.errors import UsageError
 from yrnode.store.credentials import Credentials
@@ -38,7 +41,9 @@ def connect(
 
 def check_client_settings(cluster: Cluster) -> None:
     """Raise UsageError if `connect` would fail. Called before anything starts."""
-    load_credentials(cluster)
+    # The daemon creates its own certificates afterwards, and other users need not read them.
+    without_tls = cluster.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": None})})
+    load_credentials(without_tls if cluster.has_own_certificates else cluster)
     if cluster.etcd.client == "etcd3":
         from yrnode.store.etcd3_client import import_etcd3
 
@@ -56,7 +61,11 @@ def load_credentials(cluster: Cluster) -> Credentials:
         credentials = Credentials(tls.ca, tls.cert, tls.key)
         files = {"etcd.tls.ca": tls.ca, "etcd.tls.cert": tls.cert, "etcd.tls.key": tls.key}
         unreadable = {key: error for key, file in files.items() if file and (error := _find_read_error(file))}
-        if tls.directory and unreadable:
+        if tls.directory and tls.key and _is_key_of_other_user(tls.key):
+            problems.append(f"etcd.tls: {tls.key}: Permission denied; use sudo")
+        elif unreadable and isinstance(tls, DefaultTls):
+            problems.append(describe_missing_certificates(cluster))
+        elif tls.directory and unreadable:
             advice = "create the files with `yrnode certs` on one machine, and copy them as it prints"
             problems.append(f"etcd.tls: {next(iter(unreadable.values()))}; {advice}")
         elif unreadable:
@@ -73,6 +82,19 @@ def load_credentials(cluster: Cluster) -> Credentials:
     if problems:
         raise UsageError(*problems)
     return credentials
+
+
+def describe_missing_certificates(cluster: Cluster, options: str = "") -> str:
+    """Explain how a node gets the default certificates. `options`: further words for the command."""
+    problem = f"etcd.tls: {cluster.etcd.tls and cluster.etcd.tls.directory} has no certificates for etcd"
+    if cluster.has_own_certificates:
+        return f"{problem}; yrnode creates them when it starts"
+    cure = f"create and copy them with one command, on one node only: `{INSTALL_COMMAND}{options}`"
+    return f"{problem}, without which {DANGER}; {cure}; or {ACCEPTANCE}"
+
+
+def _is_key_of_other_user(key: Path) -> bool:
+    return os.path.exists(key) and not os.access(key, os.R_OK)
 
 
 def _find_read_error(file: Path) -> str:

@@ -220,7 +220,7 @@ class EtcdTransport(ABC):
                     raise
                 if not self._auth_disabled_logged:
                     self._auth_disabled_logged = True
-                    text = "etcd %s checks no passwords: auth is not enabled; run: etcdctl auth enable"
+                    text = "etcd %s checks no passwords: auth is not enabled; run: yrnode etcdctl auth enable"
                     _log.warning(text, endpoint)
 
 

@@ -444,7 +444,7 @@ def test_the_recovery_of_etcd_keeps_the_seeds(tmp_path: Path) -> None:
 def test_a_local_apply_keeps_or_renews_the_seeds(tmp_path: Path) -> None:
     open_seeded_library(tmp_path, "a")
     file = tmp_path / "cluster.yaml"
-    args = Namespace(verb="apply", config=str(file), node="a", yes=True, dry_run=False, output="text")
+    args = Namespace(verb="apply", config=str(file), node="a", yes=True, dry_run=False, output="text", secure=False)
 
     def apply(text: str) -> int:
         file.write_text(text)
@@ -469,7 +469,7 @@ async def test_a_node_with_only_the_file_never_runs_a_revision_without_its_seeds
         trusts_etcd=False,
         get_connection=object,
         validator=SimpleNamespace(read_own_file=read_own_file),
-        _copy_guard=lambda found: found,
+        _copy_defaults=lambda found: found,
     )
     with pytest.raises(RequestRejected):
         await RevisionSync._fetch_revision(sync, revision.id)

@@ -46,7 +46,7 @@ def read_status_of(text):
 @pytest.mark.parametrize(
     ("text", "commands"),
     [
-        (TWO, [["yrnode certs --shared"]]),
+        (TWO, [["yrnode deploy --secure"]]),
         (ONE + EXTERNAL, [[]]),
         (TWO + TLS, []),
         (TWO + TRUSTED, []),
@@ -66,7 +66,7 @@ def test_status_and_page_name_an_open_etcd(text, commands):
 def test_a_second_node_leads_to_certificates(more, is_named):
     with pytest.raises(UsageError, match="cannot change while the cluster runs") as error:
         reject_fixed_changes(parse(ONE), parse(TWO + more), "c.yaml")
-    assert ("yrnode certs --shared" in str(error.value)) is is_named
+    assert ("yrnode deploy --secure" in str(error.value)) is is_named
 
 
 def test_trust_needs_no_stop():

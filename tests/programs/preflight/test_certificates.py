@@ -37,7 +37,7 @@ def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> 
     assert (found.severity.value, words in f"{found.message}.") == (verdict, True), found
     if verdict == "warning":
         assert "web page" in found.needed
-        assert ("yrnode certs" in found.advice) is ("external" not in text)
+        assert ("yrnode deploy --secure" in found.advice) is ("external" not in text)
 
 
 @pytest.mark.parametrize(

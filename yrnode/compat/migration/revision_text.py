@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from yrnode.config.etcd_security import secure_file
+from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.load import ClusterFile, build_cluster_file
 from yrnode.config.renamed_keys import RENAMED_KEYS
 from yrnode.config.yaml import Document, KeyPath, parse_yaml
@@ -24,7 +24,7 @@ def parse_revision_text(revision: Revision, name: str, base: Path) -> ClusterFil
     document = translate_file_keys(parse_yaml(revision.text.encode(), name, is_stored=True))
     found = build_cluster_file(document, revision.text, base, stored_reading=revision.reading)
     if revision.is_secured:
-        found = secure_file(found)
+        found = replace(found, cluster=secure_cluster(found.cluster, base))
     router = found.cluster.router
     if router is None or not router.is_guarded_by_default or revision.guards_entry:
         return found

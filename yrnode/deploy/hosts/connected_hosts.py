@@ -7,6 +7,7 @@ import json
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,8 +20,9 @@ from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes, is_absent
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
 from yrnode.deploy.hosts.node import COMMAND, DeployedNode
+from yrnode.deploy.hosts.security import is_secured, read_current_revision
 from yrnode.deploy.hosts.supported_versions import describe_unsupported
-from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.on_host.inspection import parse_for_host, secure_for_host
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import shorten_names
 
@@ -102,13 +104,26 @@ class ConnectedHosts:
 
 @contextlib.contextmanager
 def connect_hosts(
-    file: ClusterFile, supplies: Supplies, report: Callable[[str], None], *, needs_all: bool = True
+    file: ClusterFile,
+    supplies: Supplies,
+    report: Callable[[str], None],
+    *,
+    needs_all: bool = True,
+    secures: bool = False,
 ) -> Iterator[ConnectedHosts]:
-    """Connect to the hosts, lock them and stage yrnode there, for the duration of the block. Raises HostsFailed."""
+    """Connect to the hosts, lock them and stage yrnode there, for the duration of the block. Raises HostsFailed.
+
+    `secures`: the cluster is to be secured, also if it has run without that.
+    """
     cluster = parse_for_host(file.text, str(file.path))
     machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
     nodes = [DeployedNode(machine, cluster) for machine in machines]
     with tempfile.TemporaryDirectory() as scratch, connect_all(machines, needs_all=needs_all) as failures:
+        connected = [node for node in nodes if node.name not in failures]
+        if secures or is_secured(run_on_all(connected, partial(read_current_revision, cluster)).values()):
+            cluster = secure_for_host(cluster)
+        for node in nodes:
+            node.is_secured = cluster.is_secured
         certificates = Certificates(cluster, file.path.absolute().parent / "ca", Path(scratch))
         hosts = ConnectedHosts(file, cluster, nodes, certificates, report, needs_all)
         if problems := hosts.leave_out(failures):

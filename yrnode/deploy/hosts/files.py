@@ -72,7 +72,7 @@ class Certificates:
         """Whether `issue` has found that the directory `ca` exists, but has another CA than the hosts."""
         self._cluster = cluster
         self._copy = scratch / "ca"
-        tls = None if cluster.etcd.external else cluster.etcd.tls
+        tls = None if cluster.etcd.external or cluster.has_own_certificates else cluster.etcd.tls
         directory = tls.directory if tls else None
         self.paths = [directory / name for name in (CA, CERT, KEY)] if directory else []
 

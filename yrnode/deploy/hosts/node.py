@@ -35,8 +35,9 @@ from yrnode.deploy.on_host.inspection import (
     parse_for_host,
     read_daemon_command,
 )
-from yrnode.deploy.ssh.shell import UNIT, ProgramFailed
+from yrnode.deploy.ssh.shell import UNIT, ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed
+from yrnode.model.units import format_time_span
 from yrnode.process.lock import LOCK_FILE
 from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.util.shipped import find_shipped
@@ -61,6 +62,19 @@ sys.stdout.buffer.write(body if head.split()[1] == b"200" else b"")
 """A script that sends one HTTP request to the daemon's socket. `yrnode status` would take a second of CPU time."""
 
 
+def stop_daemon(host: Shell, lock: Path, timeout_s: float) -> None:
+    """Stop the daemon that holds this lock, if there is one. Raises CommandFailed if it remains."""
+    pid = host.connection.call(agent.find_daemon, lock)
+    if not pid:
+        return
+    host.query("sh", "-c", f"kill -TERM {pid}")
+    deadline = time.monotonic() + timeout_s
+    while host.connection.call(agent.is_locked, lock):
+        if time.monotonic() > deadline:
+            raise CommandFailed(f"yrnode still runs after {format_time_span(timeout_s)}; see yrnode status there")
+        time.sleep(POLL_PERIOD_S)
+
+
 class DeployedNode:
     """One node during a deployment: its host, the files that it gets, and its daemon."""
 
@@ -81,6 +95,8 @@ class DeployedNode:
         self._cluster = cluster
         self._call = machine.connection.call
         self._own = get_node_directories(cluster, self.name)
+        self.is_secured = False
+        """Whether the cluster is secured after this deployment."""
         self.has_systemd = False
         self.lacks_unit = False
         """Whether its container runs without the systemd unit, as after `docker start`."""
@@ -94,6 +110,12 @@ class DeployedNode:
         if self._has_new_daemon or not self.is_running:
             return False
         return self.machine.homes[YRNODE] not in Path(self.inspection.daemon[0]).parents
+
+    @property
+    def needs_securing(self) -> bool:
+        """Whether the node has run without the defaults that the cluster is to have."""
+        revision = self.inspection.revision
+        return self.is_secured and revision is not None and not revision.is_secured
 
     @property
     def container(self) -> Container:
@@ -152,6 +174,7 @@ class DeployedNode:
             is_quick,
             is_trial=is_trial,
             driver=machine.read_driver(),
+            is_secured=self.is_secured,
         )
 
     def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
@@ -222,7 +245,7 @@ class DeployedNode:
         if (revision := self.inspection.revision) is None:
             return None
         request = InspectionRequest(revision.text, self.name, {}, {}, bool(self.machine.container), is_quick=True)
-        return self.machine.call(inspect_node, replace(request, is_stored=True))
+        return self.machine.call(inspect_node, replace(request, is_stored=True, is_secured=revision.is_secured))
 
     def read_version(self) -> str:
         """Return the yrnode version of the daemon, or else of the installed command. It is empty if there is none."""
@@ -343,6 +366,15 @@ class DeployedNode:
             if time.monotonic() > deadline:
                 raise CommandFailed(self._describe_silence())
             time.sleep(POLL_PERIOD_S)
+
+    def stop(self, timeout_s: float) -> None:
+        """Stop the daemon, which stops its components in order."""
+        host = self.machine.host
+        if self._is_unit_active():
+            host.run("systemctl", "stop", UNIT, timeout_s=timeout_s)
+        elif self.machine.container:
+            host.run(self.container.runtime.name, "stop", CURRENT, timeout_s=timeout_s)
+        stop_daemon(host, self._own.state_dir / LOCK_FILE, timeout_s)
 
     def upgrade(self) -> None:
         """Restart the daemon with this version, while its components keep running.

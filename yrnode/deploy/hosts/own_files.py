@@ -9,6 +9,7 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import PROGRAMS
+from yrnode.config.etcd import CA, CERT, CERTS_DIR, KEY
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.deploy.agent import undo
@@ -70,6 +71,8 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     own = get_node_directories(cluster, node)
     components = _match_components(cluster)
     access_files = "|".join(map(re.escape, (access_log.FILE, access_log.FIRST_LINE_FILE, access_log.MARK_FILE)))
+    # Files that `etcd.tls` names are the user's, also in this directory.
+    certificates = "" if cluster.etcd.tls else "|".join(map(re.escape, (CA, CERT, KEY)))
     return [
         OwnEntries(own.log_dir / access_log.DIRECTORY, access_files, is_own_directory=True),
         OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),
@@ -78,6 +81,7 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
         OwnEntries(own.etcd_data_dir.parent, rf"{re.escape(own.etcd_data_dir.name)}\.drill-\d+"),
         OwnEntries(own.get_working_dir("etcd"), r"yrnode\.json", is_own_directory=True),
         OwnEntries(own.state_dir, "|".join([components, *map(re.escape, _STATE_FILES)])),
+        OwnEntries(own.state_dir / CERTS_DIR.name, certificates, is_own_directory=True),
         OwnEntries(own.state_dir / "groups", r".+\.json", is_own_directory=True),
         OwnEntries(own.state_dir / "revisions", r"\d+-[0-9a-f]+\.json", is_own_directory=True),
     ]

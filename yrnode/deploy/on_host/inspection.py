@@ -16,6 +16,7 @@ from pydantic import BaseModel
 from yrnode.api.server import bind_port
 from yrnode.compat.migration.revision_text import parse_former_text, parse_revision_text
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
@@ -64,6 +65,8 @@ class InspectionRequest:
     driver: DriverReadings | None = None
     is_stored: bool = False
     """Whether `text` is that of a revision, which may have keys that a new file must not have."""
+    is_secured: bool = False
+    """Whether the cluster is secured. A new host cannot know that."""
 
 
 @dataclass(frozen=True)
@@ -74,10 +77,13 @@ class UsedRevision:
     text: str
     reversal: Reversal = field(default_factory=Reversal)
     reading: str = RELAY_READING
+    is_secured: bool = False
 
     def parse(self) -> Cluster:
         """Return the cluster as the nodes run it. Raises UsageError."""
-        revision = Revision(self.number, self.text, reading=self.reading, guards_entry=True)
+        revision = Revision(
+            self.number, self.text, reading=self.reading, guards_entry=True, is_secured=self.is_secured
+        )
         return parse_revision_text(revision, f"revision {self.number}", _BASE).cluster
 
 
@@ -120,11 +126,16 @@ def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = Fal
     return parse_cluster_file(text.encode(), name, _BASE).cluster
 
 
+def secure_for_host(cluster: Cluster) -> Cluster:
+    return secure_cluster(cluster, _BASE)
+
+
 def differ_beyond_deploy(revision: UsedRevision, text: str) -> bool:
     """Return whether the file changes the revision outside its `deploy` section, which the daemons do not use."""
     if text == revision.text:
         return False
-    return revision.parse().model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
+    running = replace(revision, is_secured=False).parse()
+    return running.model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
 
 
 def read_daemon_command(request: Path) -> list[str]:
@@ -148,6 +159,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     reject_other_host(file.cluster, node)
     state_dir = get_node_directories(file.cluster, node).state_dir
     cluster = file.cluster if request.is_draft else keep_reading(file, state_dir).cluster
+    cluster = secure_for_host(cluster) if request.is_secured else cluster
     is_unmounted = request.is_in_image and not (cluster.restarts.compile_dir or state_dir).exists()
     daemon = find_daemon_process(state_dir, may_be_hidden=request.is_draft or request.is_beside_daemon)
     env = read_environment(daemon, request.is_in_image)
@@ -236,7 +248,9 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
         with contextlib.suppress(UsageError):
             local = find_local_config(file, None)
             if is_node_locked(local.renderer.state_dir):
-                return UsedRevision(0, local.current.text, reading=local.current.reading)
+                return UsedRevision(
+                    0, local.current.text, reading=local.current.reading, is_secured=request.is_secured
+                )
     return None
 
 
@@ -246,7 +260,7 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     `revisions` are all that the node has saved.
     """
     if text == current.text:
-        return UsedRevision(current.number, current.text, reading=current.reading)
+        return UsedRevision(current.number, current.text, reading=current.reading, is_secured=current.is_secured)
     earlier = [revision for revision in revisions if revision.number < current.number]
     history = {current.number: parse_for_host(current.text, is_stored=True)}
     for revision in earlier:
@@ -256,7 +270,7 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     if copied := [revision.number for revision in earlier if revision.text == text]:
         # An exact copy is also stale if the later revisions have changed only comments.
         reversal = replace(reversal, equal_revision=max(copied))
-    return UsedRevision(current.number, current.text, reversal, current.reading)
+    return UsedRevision(current.number, current.text, reversal, current.reading, current.is_secured)
 
 
 def check_listen_address(cluster: Cluster, node: str) -> list[Finding]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.etcd_access import OUTAGE, describe_securing
 from yrnode.config.layout import get_startup_settings
 from yrnode.deploy.hosts.files import list_key_scripts
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
@@ -45,6 +46,10 @@ class Plan:
     pending: list[str]
     """The targets that an earlier `apply` has left for a rollout."""
     replacement: ReplacementScope
+    stopped: list[str] = field(default_factory=list)
+    """The running nodes that stop to be secured. The rest of the plan is for the hosts as they are after that."""
+    securing: list[str] = field(default_factory=list)
+    """The lines on what the cluster gets, if it becomes a secured one."""
 
     @property
     def has_work(self) -> bool:
@@ -55,6 +60,9 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
     """Decide what the deployment changes, or refuse it with CommandFailed or UsageError."""
     if problems := list(_find_problems(hosts)):
         raise HostsFailed(problems)
+    stopped = [node.name for node in hosts.nodes if node.needs_securing and node.is_running]
+    securing = _describe_securing(hosts)
+    hosts = replace(hosts, nodes=[_stop_node(node) if node.name in stopped else node for node in hosts.nodes])
     pending = list_pending_targets(hosts.status)
     has_other_changes = bool(pending)
     running = hosts.cluster
@@ -72,7 +80,11 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
         )
     return Plan(
         steps={
-            node.name: list(_list_steps(node, _predict_restart_keys(hosts, node, running))) for node in hosts.nodes
+            node.name: [
+                *(["stop yrnode with all its components"] if node.name in stopped else []),
+                *_list_steps(node, _predict_restart_keys(hosts, node, running)),
+            ]
+            for node in hosts.nodes
         },
         members=[node.name for node in hosts.nodes if node.name in running.nodes],
         is_stopped=hosts.is_stopped,
@@ -82,7 +94,26 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
         warnings=warnings,
         pending=pending,
         replacement=replacement,
+        stopped=stopped,
+        securing=securing,
     )
+
+
+def _stop_node(node: ObservedNode) -> ObservedNode:
+    return replace(node, is_running=False, status=None, needs_upgrade=False)
+
+
+def _describe_securing(hosts: ObservedHosts) -> list[str]:
+    revisions = [node.revision for node in hosts.nodes if node.revision and node.needs_securing]
+    if not revisions:
+        return []
+    lines = list(describe_securing(revisions[0].parse(), hosts.cluster))
+    running = [node for node in hosts.nodes if node.is_running]
+    if running and all(node.needs_securing for node in running):
+        lines.append(OUTAGE)
+    if hosts.left_out:
+        lines.append(f"{shorten_names(list(hosts.left_out))} can rejoin only after another yrnode deploy")
+    return lines
 
 
 def _find_replaced_revision(hosts: ObservedHosts) -> UsedRevision | None:
@@ -180,6 +211,8 @@ def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
         yield f"use the datasystem of {node.own_dscli} instead of the copy"
     if node.new_files:
         yield f"write {', '.join(path.name for path in node.new_files)}"
+    if node.needs_securing:
+        yield "mark its revision as secured"
     if node.needs_upgrade:
         yield f"upgrade yrnode {node.version} to {'another build' if node.version == __version__ else __version__}"
     if node.container and node.container.lacks_unit:

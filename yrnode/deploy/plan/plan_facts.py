@@ -41,6 +41,8 @@ class ObservedNode:
     is_interrupted: bool = False
     """Whether an earlier run has begun to replace the node's container."""
     needs_upgrade: bool = False
+    needs_securing: bool = False
+    """Whether the node has run without the defaults that the cluster is to have. It must stop to get them."""
     has_systemd: bool = True
     new_programs: Sequence[str] = ()
     own_dscli: Path | None = None

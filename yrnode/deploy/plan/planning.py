@@ -19,7 +19,7 @@ from yrnode.model.text import WARNING_MARK
 def plan_deployment(hosts: ConnectedHosts, *, is_unattended: bool) -> Plan:
     """Observe the hosts, and return the plan. Raises CommandFailed or UsageError if the deployment is refused."""
     plan = build_plan(_observe_hosts(hosts), is_unattended=is_unattended)
-    return _add_effects(hosts, plan) if plan.replaced else plan
+    return _add_effects(hosts, plan) if plan.replaced and not plan.stopped else plan
 
 
 def _observe_hosts(hosts: ConnectedHosts) -> ObservedHosts:
@@ -50,6 +50,7 @@ def _observe_node(node: DeployedNode) -> ObservedNode:
         is_running=node.is_running,
         is_interrupted=node.is_interrupted,
         needs_upgrade=node.needs_upgrade,
+        needs_securing=node.needs_securing,
         has_systemd=node.has_systemd,
         new_programs=machine.list_new_programs(),
         own_dscli=machine.own_programs.get(DSCLI),

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.containers.container_state import NAMES
 from yrnode.deploy.containers.runtime import LABEL, Runtime
-from yrnode.deploy.hosts.node import COMMAND, POLL_PERIOD_S
+from yrnode.deploy.hosts.node import COMMAND, stop_daemon
 from yrnode.deploy.on_host.environment import SERVICE_PATH
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.ssh.shell import UNIT
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
-from yrnode.model.units import format_time_span
 from yrnode.process.lock import LOCK_FILE
 
 
@@ -50,28 +48,16 @@ def stop_node(deployment: HostDeployment, timeout_s: float) -> None:
         host.query("systemctl", "reset-failed", UNIT)
     for runtime, name in containers:
         runtime.remove(name)
-    _stop_daemon(deployment, timeout_s)
+    stop_daemon(host, _get_lock(deployment), timeout_s)
     if _find_components(deployment) and not deployment.record.runtimes and host.list_existing(COMMAND):
         # Their daemon was killed, and only a daemon can prove which processes are its own.
         # Without --init, a SIGTERM during its start would end it before it has adopted them.
         argv = [COMMAND, "run", "--init", "--node", deployment.name]
         log = deployment.directories.log_dir / "yrnode.log"
         host.connection.call(agent.start_daemon, argv, {"PATH": SERVICE_PATH}, "/", log, _get_lock(deployment))
-        _stop_daemon(deployment, timeout_s)
+        stop_daemon(host, _get_lock(deployment), timeout_s)
     if pids := _find_components(deployment):
         raise CommandFailed(f"processes of its components still run (pid {shorten_names(pids)}); stop them")
-
-
-def _stop_daemon(deployment: HostDeployment, timeout_s: float) -> None:
-    pid = deployment.host.connection.call(agent.find_daemon, _get_lock(deployment))
-    if not pid:
-        return
-    deployment.host.query("sh", "-c", f"kill -TERM {pid}")
-    deadline = time.monotonic() + timeout_s
-    while _has_daemon(deployment):
-        if time.monotonic() > deadline:
-            raise CommandFailed(f"yrnode still runs after {format_time_span(timeout_s)}; see yrnode status there")
-        time.sleep(POLL_PERIOD_S)
 
 
 def _get_lock(deployment: HostDeployment) -> Path:

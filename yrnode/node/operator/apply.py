@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
-from yrnode.config.etcd_access import describe_opening
+from yrnode.config.etcd_access import describe_default_change, describe_opening
 from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
 from yrnode.config.redacted_values import reject_lost_secrets, reject_redacted_values
 from yrnode.config.yaml import parse_yaml
@@ -290,7 +290,7 @@ def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: b
         raise UsageError(f"{file}: {never[0]} can never change: that would be a different cluster")
     keys = list_fixed_changes(old, new)
     if keys and not is_stopped:
-        advice = "; ".join(filter(None, (STOP_ADVICE, describe_opening(old, new))))
+        advice = "; ".join(filter(None, (STOP_ADVICE, describe_default_change(old, new), describe_opening(old, new))))
         raise UsageError(f"{file}: {', '.join(keys)} cannot change while the cluster runs; {advice}")
 
 

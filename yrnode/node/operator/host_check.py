@@ -56,7 +56,7 @@ def _omit_missing_certificates(cluster: Cluster) -> Cluster:
 
     They are created only for the switch. The check of etcd's access then advises that.
     """
-    tls = cluster.etcd.tls
+    tls = None if cluster.has_own_certificates else cluster.etcd.tls
     if cluster.etcd.external or tls is None or tls.directory is None or os.path.exists(tls.directory):
         return cluster
     return cluster.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": None})})

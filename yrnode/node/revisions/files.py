@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,9 @@ from yrnode.model.replacement import Replacements
 from yrnode.model.revision import Revision, RolloutState, get_number
 from yrnode.model.spec import CheckLimits
 from yrnode.store.saved_file import SavedFile
+
+STATE_FILE = "revisions.json"
+TEXTS_DIR = "revisions"
 
 
 @dataclass(frozen=True)
@@ -44,8 +48,8 @@ class RevisionFiles:
     """A damaged file counts as absent: etcd and the other nodes have its content too."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._texts = state_dir / "revisions"
-        self._state = SavedFile(state_dir / "revisions.json", SavedRevisions)
+        self._texts = state_dir / TEXTS_DIR
+        self._state = SavedFile(state_dir / STATE_FILE, SavedRevisions)
 
     def list_ids(self) -> list[str]:
         """Return the IDs of the saved revisions, newest first."""
@@ -67,6 +71,15 @@ class RevisionFiles:
 
     def load_state(self) -> SavedRevisions:
         return self._state.load() or SavedRevisions()
+
+    def has_had_revision(self) -> bool:
+        """Whether a daemon has run here with a revision, also if this user cannot read the files."""
+        if not os.path.lexists(self._texts.with_name(STATE_FILE)):
+            return False
+        with contextlib.suppress(PermissionError):
+            state = self._state.load()
+            return state is None or bool(state.current)
+        return True
 
     def save_state(self, state: SavedRevisions) -> None:
         self._state.write(state)

@@ -208,6 +208,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         has_bare_router=bool(cluster.router and cluster.router.is_bare),
         has_bare_proxy=has_bare_proxy(cluster),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
+        is_secured=cluster.is_secured,
         error=loaded.error,
         spares=build_spare_settings(cluster),
         image=cluster.deploy.image or "",

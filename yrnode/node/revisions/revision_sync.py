@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_security import uses_default_tls
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
@@ -34,6 +36,8 @@ log = logging.getLogger("yrnode.node")
 MIN_RETRY_DELAY_S = 0.5
 MAX_RETRY_DELAY_S = 10.0
 MAX_REPORTED_REPLACEMENTS = 3
+RETURN_TIME_S = 3.0
+"""How long running daemons may need to connect to an etcd that has started empty."""
 
 
 @dataclass
@@ -61,10 +65,11 @@ class RevisionSync:
     def trusts_etcd(self) -> bool:
         """Whether this node takes the texts of revisions from etcd.
 
-        A single node has applied all revisions itself, while every user of its host may write to its etcd.
+        A single node has applied all revisions itself, and every user of its host may have written to its etcd.
         """
         cluster = self.library.current.cluster
-        return cluster.etcd.is_protected or bool(cluster.etcd.external) or not cluster.has_one_node
+        has_chosen_protection = cluster.etcd.is_protected and not cluster.has_own_certificates
+        return has_chosen_protection or bool(cluster.etcd.external) or not cluster.has_one_node
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Save the state of the revisions, and wake the task that loads them if needed. Each reconcile calls this."""
@@ -107,12 +112,21 @@ class RevisionSync:
                 ):
                     is_stored = snapshot.cluster.current_revision is not None
                     await self.load_revisions(policy.choose_current(snapshot), is_stored=is_stored)
+                    if self._awaits_other_nodes(snapshot):
+                        return False
                     await self._write_back()
         except (StoreError, OSError) as e:
             log.info("cannot synchronize the revisions: %s", e)
             return False
         has_failed_script = any(loaded.error for loaded in self.library.loaded.values())
         return is_placed and not has_failed_script and not self.node_state.revisions.unavailable
+
+    def _awaits_other_nodes(self, snapshot: Snapshot) -> bool:
+        """Whether it is too early to take the cluster for a new one. Only this node's disk may be empty."""
+        if not snapshot.revisions.is_provisional or not policy.should_store_current(snapshot):
+            return False
+        is_complete = self.library.current.cluster.nodes.keys() <= {snapshot.node_name, *snapshot.cluster.nodes}
+        return not is_complete and time.monotonic() - snapshot.etcd_status_since < RETURN_TIME_S
 
     async def _follow_replacements(self) -> bool:
         """Return False if the revisions cannot be rendered with them."""
@@ -137,10 +151,13 @@ class RevisionSync:
         before = self.node_state.revisions
         needed = policy.list_needed_revisions(self.node_state.create_snapshot(0.0))
         loaded, unavailable = await self._load_needed(needed | {chosen})
-        if before.is_provisional and chosen == before.current and chosen in loaded:
+        # The first revision may be this node's file too, if it has started before the others.
+        is_guessed = before.is_provisional or (get_number(chosen) == 1 and library.current.revision.is_secured)
+        if is_guessed and chosen == before.current and chosen in loaded:
             revision = self._copy_defaults(loaded[chosen].revision)
             if revision != loaded[chosen].revision:
                 cluster = await asyncio.to_thread(library.renderer.parse_revision, revision)
+                await asyncio.to_thread(library.files.save_text, revision)
                 loaded[chosen] = replace(loaded[chosen], revision=revision, cluster=cluster)
         prepared = await library.prepare_revisions(chosen, loaded, unavailable)
         if prepared.current != chosen or not policy.should_make_current(chosen, before, is_stored=is_stored):
@@ -198,8 +215,12 @@ class RevisionSync:
 
         This node's own file does not show with which defaults the cluster has run.
         """
-        source = self.node_state.cluster.current_revision or self.library.current.revision
-        return replace(revision, guards_entry=source.guards_entry, is_secured=source.is_secured)
+        own = self.library.current
+        source = self.node_state.cluster.current_revision or own.revision
+        # The etcd of a single node already runs with or without certificates, and no other node has to agree.
+        is_settled = own.cluster.has_one_node and uses_default_tls(own.cluster)
+        is_secured = own.revision.is_secured if is_settled else source.is_secured
+        return replace(revision, guards_entry=source.guards_entry, is_secured=is_secured)
 
     async def _save_revisions_of_file(self) -> None:
         """Save the stored revisions that have the same text as the current one.

@@ -14,10 +14,8 @@ from pathlib import Path
 from yrnode import __version__
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.compat.migration.revision_text import parse_revision_text
-from yrnode.compat.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
-from yrnode.config.etcd_security import secure_file
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, read_cluster_file, read_text
@@ -32,6 +30,7 @@ from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scri
 from yrnode.node.revisions.installation import install_saved_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
+from yrnode.node.revisions.security import had_first_format, keep_security
 from yrnode.node.state import NodeState
 from yrnode.programs.known_secrets import KnownSecrets
 
@@ -56,6 +55,11 @@ class LocalConfig:
         """Whether no component here waits for a rollout. Otherwise the current revision may be a faulty one."""
         return set(self.saved.installed.values()) <= {self.current.id}
 
+    def leave_open(self) -> LocalConfig:
+        """Return the configuration of a first start for a cluster that is not secured."""
+        current = replace(self.current, is_secured=False)
+        return replace(self, current=current, cluster=self.renderer.parse_file(current, self.renderer.file).cluster)
+
 
 def find_local_config(
     config: str | None, node: str | None, wait_for_mount: WaitForMount = lambda *_: None
@@ -79,7 +83,7 @@ def find_local_config(
     wait_for_mount("state_dir", renderer.state_dir)
     local = _load_saved(renderer)
     if local is None:
-        found = keep_reading(found, renderer.state_dir)
+        found = keep_security(keep_reading(found, renderer.state_dir), renderer.state_dir)
         origin = f"the first start on {name}"
         first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
         router = found.cluster.router
@@ -94,28 +98,14 @@ def find_local_config(
 
 def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
     """Return the file as the node reads it: a text that it has run keeps its meaning. Raises UsageError."""
-    saved = None if found.is_read_alike else _find_saved_revision(found.text, state_dir)
+    if found.is_read_alike:
+        return found
+    saved = _find_saved_revision(found.text, state_dir)
     if saved is None:
         found.reject_relay_errors()
-    else:
-        found = parse_revision_text(replace(saved, is_secured=False), str(found.path), found.path.absolute().parent)
-    return keep_security(found, state_dir)
-
-
-def keep_security(found: ClusterFile, state_dir: Path) -> ClusterFile:
-    """Return the file with the defaults of a secured cluster, unless the node's cluster has run without them."""
-    return secure_file(found) if _is_secured(state_dir) else found
-
-
-def _is_secured(state_dir: Path) -> bool:
-    """Return whether the node's cluster is secured. Without a trace of an earlier start, the cluster is a new one."""
-    files = RevisionFiles(state_dir)
-    with contextlib.suppress(PermissionError):
-        known = (files.load_state().current, *files.list_ids())
-        if newest := next(filter(None, map(files.load_text, known)), None):
-            return newest.is_secured
-        return not _had_first_format(state_dir)
-    return True
+        return found
+    # That mark belongs to the cluster, and not to a text (`keep_security`).
+    return parse_revision_text(replace(saved, is_secured=False), str(found.path), found.path.absolute().parent)
 
 
 def _find_saved_revision(text: str, state_dir: Path) -> Revision | None:
@@ -124,17 +114,13 @@ def _find_saved_revision(text: str, state_dir: Path) -> Revision | None:
     hashes = list_hashes(text)
     try:
         known = files.list_ids()
-        if not known and _had_first_format(state_dir):
+        if not known and had_first_format(state_dir):
             # Format 1 has no revisions, so the file stands for what has run.
             return Revision(1, text, reading=FIRST_READING, guards_entry=False)
         return next(filter(None, (files.load_text(each) for each in known if each.endswith(hashes))), None)
     except PermissionError:
         # No daemon starts with such a directory, and the host checks name the cause.
         return None
-
-
-def _had_first_format(state_dir: Path) -> bool:
-    return needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR)
 
 
 def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount) -> LocalConfig | None:

@@ -156,7 +156,7 @@ def _join_cluster(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> EtcdMembe
             return _add_member(view, cluster)
         urls = ", ".join(namesake.peer_urls)
         message = f"is listed in its cluster at {urls} instead of {view.peer_url}"
-        advice = f"if that member no longer exists, run: etcdctl member remove {namesake.id:x}"
+        advice = f"if that member no longer exists, run: yrnode etcdctl member remove {namesake.id:x}"
         return create_step(EtcdMemberOperation.WAIT, message, advice)
     may_have_voted = view.saved_membership is not None and not own.is_learner
     if own.id == view.added_member_id or not (own.started or may_have_voted):

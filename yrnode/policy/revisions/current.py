@@ -19,8 +19,18 @@ MAX_REVISIONS_AHEAD = 10**6
 def choose_current(snapshot: Snapshot) -> str:
     """Return the revision that this node should have as the current one."""
     own = snapshot.revisions.current
-    stored = snapshot.cluster.current_revision
+    stored = None if _has_wrong_mark(snapshot) else snapshot.cluster.current_revision
     return stored.id if stored and 0 <= get_number(stored.id) - get_number(own) <= MAX_REVISIONS_AHEAD else own
+
+
+def _has_wrong_mark(snapshot: Snapshot) -> bool:
+    """Whether a node with an empty disk has taken this cluster for a new one, and stored its file as secured."""
+    revisions = snapshot.revisions
+    stored = snapshot.cluster.current_revision
+    if stored is None or not stored.is_secured or get_number(stored.id) != 1 or revisions.is_provisional:
+        return False
+    own = revisions.rendered.get(revisions.current)
+    return own is not None and not own.is_secured
 
 
 def should_make_current(chosen: str, revisions: RevisionView, *, is_stored: bool) -> bool:
@@ -34,7 +44,8 @@ def should_make_current(chosen: str, revisions: RevisionView, *, is_stored: bool
 def should_store_current(snapshot: Snapshot) -> bool:
     """Whether this node writes its revision to etcd: the first one of the cluster, or one that etcd has lost."""
     revisions = snapshot.revisions
-    if not snapshot.cluster_synced or snapshot.cluster.current_id == choose_current(snapshot):
+    is_stored = snapshot.cluster.current_id == choose_current(snapshot) and not _has_wrong_mark(snapshot)
+    if not snapshot.cluster_synced or is_stored:
         return False
     if not revisions.is_provisional:
         return True

@@ -3,7 +3,9 @@
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from yrnode.config.certificates import read_verified_addresses
 from yrnode.config.etcd import CA, CERT, KEY
+from yrnode.process.paths import make_passable
 from yrnode.util.synced_files import create_directory, replace_file
 
 CA_KEY = "ca.key"
@@ -36,6 +38,24 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
         directory.chmod(0o711)
         _write_certificate(directory / CERT, sign_node(read_or_create_key(directory / KEY), addresses, ca_key))
         _write_certificate(directory / CA, authority)
+
+
+def has_usable_certificates(directory: Path, address: str) -> bool:
+    try:
+        return address in read_verified_addresses(directory / CA, directory / CERT, directory / KEY)
+    except (OSError, ValueError):
+        return False
+
+
+def create_own_certificates(directory: Path, address: str) -> None:
+    """Write the certificates of a single node. Raises OSError."""
+    from yrnode.programs.etcd.certificate_signing import create_own_files
+
+    key, certificate, authority = create_own_files(address)
+    make_passable(directory)
+    replace_file(directory / KEY, key, 0o600)
+    _write_certificate(directory / CERT, certificate)
+    _write_certificate(directory / CA, authority)
 
 
 def are_different_authorities(one: bytes, other: bytes) -> bool:

@@ -23,13 +23,26 @@ VALIDITY = timedelta(days=3650)
 little."""
 BACKDATING = timedelta(days=1)
 """Certificates are valid from this long before their creation, because the clock of a node may be behind."""
+FOREVER = (datetime(1970, 1, 1, tzinfo=timezone.utc), datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc))
+"""The validity of a single node's own certificates, so that neither time nor a wrong clock makes them fail."""
+Period = tuple[datetime, datetime]
 _AUTHORITY = x509.Name.from_rfc4514_string("CN=yrnode CA")
 _NODE = x509.Name.from_rfc4514_string("O=yrnode")
 """It has no CN, because etcd's gateway rejects a client certificate that has one while users are enabled."""
 
 
 def create_key() -> bytes:
-    return ec.generate_private_key(ec.SECP256R1()).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return _encode_key(ec.generate_private_key(ec.SECP256R1()))
+
+
+def _encode_key(key: PrivateKey) -> bytes:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def create_own_files(address: str) -> tuple[bytes, bytes, bytes]:
+    """Return a key, its certificate and that of a new CA. The CA's key is not kept, so it signs nothing else."""
+    key, ca_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    return _encode_key(key), sign_node(key, [address], ca_key, FOREVER), sign_authority(ca_key, FOREVER)
 
 
 def read_key(path: Path) -> PrivateKey:
@@ -44,11 +57,11 @@ def read_key(path: Path) -> PrivateKey:
     return key
 
 
-def sign_authority(ca_key: PrivateKey) -> bytes:
-    return _sign(x509.CertificateBuilder().subject_name(_AUTHORITY), ca_key, ca_key, is_authority=True)
+def sign_authority(ca_key: PrivateKey, period: Period | None = None) -> bytes:
+    return _sign(x509.CertificateBuilder().subject_name(_AUTHORITY), ca_key, ca_key, period, is_authority=True)
 
 
-def sign_node(key: PrivateKey, addresses: Sequence[str], ca_key: PrivateKey) -> bytes:
+def sign_node(key: PrivateKey, addresses: Sequence[str], ca_key: PrivateKey, period: Period | None = None) -> bytes:
     names = [x509.DNSName(CERTIFICATE_DNS_NAME), *(x509.IPAddress(ip_address(a)) for a in (LOOPBACK, *addresses))]
     # The gateway connects to etcd as a client, with the certificate of the server.
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -59,11 +72,14 @@ def sign_node(key: PrivateKey, addresses: Sequence[str], ca_key: PrivateKey) -> 
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
     )
-    return _sign(builder, key, ca_key, is_authority=False)
+    return _sign(builder, key, ca_key, period, is_authority=False)
 
 
-def _sign(builder: x509.CertificateBuilder, key: PrivateKey, ca_key: PrivateKey, is_authority: bool) -> bytes:
+def _sign(
+    builder: x509.CertificateBuilder, key: PrivateKey, ca_key: PrivateKey, period: Period | None, is_authority: bool
+) -> bytes:
     now = datetime.fromtimestamp(time.time(), timezone.utc)
+    begin, end = period or (now - BACKDATING, now + VALIDITY)
     usage = x509.KeyUsage(
         digital_signature=not is_authority,
         key_cert_sign=is_authority,
@@ -79,8 +95,8 @@ def _sign(builder: x509.CertificateBuilder, key: PrivateKey, ca_key: PrivateKey,
         builder.issuer_name(_AUTHORITY)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATING)
-        .not_valid_after(now + VALIDITY)
+        .not_valid_before(begin)
+        .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.etcd_access import ACCEPTANCE, DANGER, list_open_endpoints
+from yrnode.config.etcd import DefaultTls
+from yrnode.config.etcd_access import ACCEPTANCE, DANGER, INSTALL_COMMAND, SECURE_COMMAND, list_open_endpoints
+from yrnode.config.etcd_security import uses_default_tls
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.cleanup import orphans
 from yrnode.programs.base.preflight.finding import Checks, Finding, PreflightContext, Stage
@@ -70,19 +72,25 @@ def _check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
 
 
 def check_etcd_access(context: PreflightContext) -> list[Finding]:
-    return [evaluate_etcd_settings(context.host.cluster)]
+    return [evaluate_etcd_settings(context.host.cluster, is_on_node=True)]
 
 
-def evaluate_etcd_settings(cluster: Cluster) -> Finding:
-    """Report which hosts can access etcd. This needs only the cluster file, so it works on any host."""
+def evaluate_etcd_settings(cluster: Cluster, *, is_on_node: bool = False) -> Finding:
+    """Report which hosts can access etcd. This works on any host, but only a node has the cluster's mark."""
+    if isinstance(cluster.etcd.tls, DefaultTls) and not is_on_node:
+        return Finding.ok(
+            ACCESS, f"with a client certificate in a new cluster; an old one needs `{SECURE_COMMAND}`"
+        )
+    command = INSTALL_COMMAND if cluster.is_secured else SECURE_COMMAND
     if cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None:
         return Finding.ok(ACCESS, "with a client certificate")
     endpoints = list_open_endpoints(cluster)
     if not endpoints:
-        return Finding.ok(ACCESS, "from this host only, by all of its users; `yrnode certs` makes it private")
+        cure = f"; `{command}` makes it private" if uses_default_tls(cluster) else ""
+        return Finding.ok(ACCESS, f"from this host only, by all of its users{cure}")
     if cluster.network.trusted:
         return Finding.ok(ACCESS, "from every host in the network, which the file declares as trusted")
-    advice = "run `yrnode certs --shared`: it creates the certificates and prints where to copy them"
+    advice = f"run `{command}`, which gives the nodes certificates"
     if cluster.etcd.external:
         advice = "configure this etcd to require client certificates, and set this node's certificate in etcd.tls"
     effect = "only the passwords of its users protect it" if cluster.etcd.auth else DANGER

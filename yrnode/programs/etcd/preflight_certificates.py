@@ -35,6 +35,9 @@ def check_certificates(context: PreflightContext) -> list[Finding]:
     own = {tls.ca, tls.cert} if tls is not None and tls.directory else set()
     found = []
     files = list(list_certificate_files(cluster, node))
+    if cluster.has_own_certificates:
+        found.append(Finding.ok(NAME, "yrnode creates those of etcd when it starts, and they do not expire"))
+        files = [file for file in files if file not in own]
     if relay := find_relay_tls(cluster, node):
         try:
             read_relay_certificate(relay.cert, relay.key)
@@ -55,6 +58,8 @@ def find_foreign_certificates(cluster: Cluster, node: str) -> Iterator[Finding]:
     """Report the files in the directory of `etcd.tls` that belong to another CA or to another node."""
     tls = cluster.etcd.tls
     if tls is None or tls.directory is None or tls.cert is None or tls.key is None or cluster.etcd.external:
+        return
+    if cluster.has_own_certificates:
         return
     try:
         addresses = read_verified_addresses(tls.ca, tls.cert, tls.key)

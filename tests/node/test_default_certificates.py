@@ -1,0 +1,114 @@
+"""A new cluster's etcd has certificates, although its file names none."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import re
+import shlex
+import shutil
+import subprocess
+
+import psutil
+import pytest
+
+from tests.support.cluster import cluster
+from tests.support.cluster_file import DEFAULT_SECURITY, address, cluster_file, fake_group, free_everywhere, node_file
+from tests.support.etcd import encoded, post
+from tests.support.etcd_nodes import NODES, has_all_members
+from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
+from tests.support.revisions import apply_changes, read_file, run_command
+from tests.support.waiting import scale
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
+
+
+def is_etcd_open(node: RunningNode, host: str) -> bool:
+    try:
+        post(f"http://{host}:{read_file(node)['etcd']['client_port']}", "kv/range", {"key": encoded("/yrnode/")})
+    except OSError:
+        return False
+    return True
+
+
+def run_etcdctl(node: RunningNode, *words: str) -> str:
+    return run_command(node, "etcdctl", *words)
+
+
+def list_listeners(node: RunningNode) -> set[str]:
+    processes = map(psutil.Process, (node.process.pid, node.pids()["etcd"]))
+    return {c.laddr.ip for p in processes for c in p.net_connections() if c.status == psutil.CONN_LISTEN}
+
+
+def test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback():
+    with yrnode(node_file(1).changed(DEFAULT_SECURITY), start=False) as node:
+        assert "etcd access: with a client certificate" in re.sub(" +", " ", node.cli("check", "--quick").stdout)
+        node.start()
+        node.wait_ready()
+        assert not is_etcd_open(node, "127.0.0.1")
+        assert list_listeners(node) == {"127.0.0.1"}
+        assert sorted(path.name for path in (node.home / "certs").iterdir()) == ["ca.crt", "node.crt", "node.key"]
+        run_etcdctl(node, "put", "/mine", "kept")
+        run_etcdctl(node, "snapshot", "save", str(node.dir / "etcd.db"))
+        assert (node.dir / "etcd.db").stat().st_size
+
+        apply_changes(node, {"restarts.max_delay": "7s"})
+        run_command(node, "apply", "--revision", "1")
+        assert "loses its default certificates" in apply_changes(node, {"network.trusted": True}, code=2)
+        assert node.stop() == 0
+        (node.home / "certs/node.crt").write_text("damaged")
+        node.start()
+        assert node.wait_ready()["config"]["revision"] == 3
+        assert not is_etcd_open(node, "127.0.0.1")
+        assert run_etcdctl(node, "get", "/mine", "--print-value-only") == "kept\n"
+
+
+def test_several_nodes_are_refused_until_the_named_command_has_run():
+    file = cluster_file(3).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES})
+    with cluster(file, 3) as nodes:
+        # They search at the same time, and must not take each other for an existing cluster.
+        assert [node.process.wait(scale(60)) for node in nodes.nodes.values()] == [2, 2, 2]
+        (refusal,) = nodes["n1"].output.read_text().splitlines()
+        assert not nodes["n1"].home.exists()
+        program, *words = shlex.split(refusal.split("`")[1])
+        subprocess.run([BIN / program, *words], check=True, timeout=scale(60))
+        nodes.start()
+        nodes.wait_ready()
+        assert not any(is_etcd_open(nodes["n0"], address(i)) for i in range(3))
+        assert run_etcdctl(nodes["n2"], "member", "list").count("started") == 3
+
+        nodes["n0"].kill_everything()
+        shutil.rmtree(nodes["n0"].home)
+        nodes["n0"].start()
+        nodes.wait("three members", lambda: has_all_members(nodes), 120)
+
+
+def test_a_single_node_gets_a_second_one():
+    file = cluster_file(2).changed({**DEFAULT_SECURITY, "groups.serve.ranks": {"n0": 1}})
+    second = {"nodes.n1": file["nodes"].pop("n1"), "groups.other": fake_group({"n1": 1}, free_everywhere(2))}
+    with cluster(file, 1, ready=True) as nodes:
+        first = nodes["n0"]
+        run_etcdctl(first, "put", "/mine", "kept")
+        assert "yrnode certs --install" in apply_changes(first, second, code=2)
+        assert "yrnode apply --local\n" in run_command(first, "certs", "--install")
+        assert first.stop() == 0
+        run_command(first, "apply", "--local")
+        nodes.nodes["n1"] = RunningNode(read_file(first), "n1", nodes.dir)
+        nodes.start()
+        nodes.wait_ready()
+        assert not is_etcd_open(first, address(0))
+        assert run_etcdctl(nodes["n1"], "get", "/mine", "--print-value-only") == "kept\n"
+
+
+def test_an_etcd_without_certificates_rejects_requests_for_another_host():
+    with yrnode(node_file(1), ready=True) as node:
+        port = read_file(node)["etcd"]["client_port"]
+        for host, code in (("attacker.example", 421), ("localhost", 200), (f"127.0.0.1:{port}", 200)):
+            call = http.client.HTTPConnection("127.0.0.1", port, timeout=scale(5))
+            with contextlib.closing(call):
+                headers = {"Host": host, "Origin": "http://attacker.example", "Content-Type": "text/plain"}
+                call.request("POST", "/v3/kv/range", '{"key":"YQ=="}', headers)
+                answer = call.getresponse()
+                # a browser sends the request of a foreign page, but does not let the page read the response
+                assert (answer.status, answer.getheader("Access-Control-Allow-Origin")) == (code, None)

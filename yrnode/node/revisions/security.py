@@ -1,0 +1,43 @@
+"""Find out whether the cluster of a node is secured (`Revision.is_secured`). The calls block."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from yrnode.compat.migration.state_dir import BACKUP_DIR, needs_migration
+from yrnode.config.cluster import Cluster
+from yrnode.config.etcd import DefaultTls
+from yrnode.config.etcd_security import secure_cluster
+from yrnode.config.load import ClusterFile
+from yrnode.node.revisions.files import RevisionFiles
+
+
+def keep_security(found: ClusterFile, state_dir: Path) -> ClusterFile:
+    """Return the file with the defaults of a secured cluster, unless the node's cluster has run without them."""
+    files = RevisionFiles(state_dir)
+    base = found.path.absolute().parent
+    with contextlib.suppress(PermissionError):
+        saved = files.load_state()
+        if current := files.load_text(saved.current):
+            # The certificates are beside the daemon's file, and `found` may be a draft in another directory.
+            secured = secure_cluster(found.cluster, Path(saved.file).parent if saved.file else base)
+            return replace(found, cluster=secured) if current.is_secured else found
+        if had_first_format(state_dir):
+            return found
+    secured = secure_cluster(found.cluster, base)
+    # If a revision is damaged, or only root may read it, the certificates show how the node has run.
+    return (
+        found if files.has_had_revision() and lacks_default_certificates(secured) else replace(found, cluster=secured)
+    )
+
+
+def lacks_default_certificates(cluster: Cluster) -> bool:
+    tls = cluster.etcd.tls
+    return isinstance(tls, DefaultTls) and not os.path.lexists(tls.ca)
+
+
+def had_first_format(state_dir: Path) -> bool:
+    return needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR)
