@@ -72,13 +72,7 @@ def test_etcd_serves_only_clients_with_the_certificate_of_the_node(node: Running
     url = f"https://127.0.0.1:{read_file(node)['etcd']['client_port']}"
     certs = node.home / "certs"
     context = ssl.create_default_context(cafile=certs / "ca.crt")
-    request = (
-        f"https://127.0.0.1:{file['etcd']['client_port']}",
-        "kv/range",
-        {"key": encoded("a")},
-        scale(5),
-        context,
-    )
+    request = (url, "kv/range", {"key": encoded("a")}, scale(5), context)
     with pytest.raises(OSError, match=r"(?i)certificate|EOF|reset|pipe"):
         post(*request)
     context.load_cert_chain(certs / "node.crt", certs / "node.key")
