@@ -97,6 +97,14 @@ def test_the_right_file_has_only_intended_differences():
     assert SECRET not in str(proof)
 
 
+@pytest.mark.parametrize(("secret", "is_equal"), [(SECRET, True), ("other-5678", False)])
+def test_the_keys_of_the_workers_may_leave_their_command_line(secret, is_equal):
+    flags = f"-w --system_access_key name-1234 --system_secret_key {SECRET}"
+    scripts = {name: text.replace("dscli start -w", f"dscli start {flags}") for name, text in SCRIPTS.items()}
+    file = FILE.replace("512MB", f"512MB, args: {{system_access_key: name-1234, system_secret_key: {secret}}}")
+    assert (prove(scripts, file)[0].unintended == 0) == is_equal
+
+
 @pytest.mark.parametrize(
     ("old", "new", "reported"),
     [

@@ -23,6 +23,7 @@ from yrnode.importer.proof.differences import SettingDifference
 from yrnode.importer.proof.vllm_settings import ALL_ADDRESSES, DEVICES
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.spec import NIC_PLACEHOLDER
+from yrnode.programs.datasystem import dscli_hook
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 
 ADDED_PROCESSES = {
@@ -167,6 +168,11 @@ def _is_moved_key(difference: SettingDifference, _: ScriptFacts) -> bool:
     return new.get("--api-key", new.get("VLLM_API_KEY")) == old.get("--api-key", old.get("VLLM_API_KEY"))
 
 
+def _are_moved_worker_keys(difference: SettingDifference, _: ScriptFacts) -> bool:
+    old, new = difference.script.settings, difference.rendered.settings
+    return all(old.get(flag) == new.get(variable) for flag, variable in dscli_hook.VARIABLES.items())
+
+
 def _is_not_its_variable(difference: SettingDifference, facts: ScriptFacts) -> bool:
     started = difference.script.started
     name = difference.name
@@ -279,6 +285,12 @@ INTENDED = (
         ("--api-key", "VLLM_API_KEY"),
         _is_moved_key,
         "the key moves to the variable, which others cannot read",
+    ),
+    IntendedDifference(
+        (WORKER,),
+        (*dscli_hook.VARIABLES, *dscli_hook.VARIABLES.values()),
+        _are_moved_worker_keys,
+        "the keys move to the variables, which others cannot read",
     ),
     IntendedDifference(
         (VLLM,),
