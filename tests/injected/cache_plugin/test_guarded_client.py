@@ -3,6 +3,7 @@
 import threading
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -234,3 +235,20 @@ def test_a_disabled_cache_is_reported_as_an_open_breaker_with_its_reason(tmp_pat
     report = read_state_files(tmp_path)
     assert (report.defect, report.is_open) == ("", True)
     assert report.last_error.startswith("unknown release")
+
+
+@pytest.mark.parametrize("message", ["AK/SK or token not provide", "The AK/SK authorized failed."])
+def test_a_rank_that_the_worker_rejects_serves_without_the_cache(tmp_path, message):
+    worker = Worker(tmp_path, 0)
+    worker.client.init = Mock(side_effect=RuntimeError(message))
+    worker.guarded.init()
+    worker.guarded.pre_register_device_memory([1], [1])
+    assert (worker.lookup(), worker.client.calls["lookup"]) == ([False] * len(KEYS), [])
+    assert "DATASYSTEM_SECRET_KEY" in read_state_files(tmp_path).last_error
+
+
+def test_any_other_failure_to_connect_ends_the_start(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.client.init = Mock(side_effect=UNAVAILABLE)
+    with pytest.raises(RuntimeError, match="the worker is gone"):
+        worker.guarded.init()

@@ -582,8 +582,8 @@ ADVICE = {
     ),
     Reason.CACHE_KEYS: _act(
         "缓存的访问密钥有问题",
-        "restart {target}; if it is a worker, first correct bin.dscli on {node}",
-        "需要处理：请重启 {target}；如果它是 worker，请先修正 {node} 上的 bin.dscli。",
+        "follow the runbook, and restart {target}",
+        "需要处理：请按故障处理手册处理，然后重启 {target}。",
         RunbookSection("The access keys of the cache", "缓存的访问密钥"),
         _RESTART,
         condition="a worker runs without [its access keys](../runbook.md#the-access-keys-of-the-cache), "

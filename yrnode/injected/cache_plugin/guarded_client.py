@@ -16,6 +16,7 @@ from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
 
 _WAIT_SLICES = 10
+_AUTHENTICATION_ERROR = "AK/SK"
 _FULL_CACHE_ERROR = re.compile(r"code: \[(Key not found|Out of memory)\]")
 
 
@@ -38,6 +39,20 @@ class GuardedClient(BatchedClient):
         self._breaker = breaker
         # With a single thread, abandoned lookups cannot pile up in a sick cache worker.
         self._lookups = futures.ThreadPoolExecutor(1, "yrnode-lookup")
+
+    def init(self) -> None:
+        """Connect to the worker. If that rejects the keys, the rank serves without the cache instead of exiting."""
+        try:
+            self._client.init()
+        except RuntimeError as e:
+            if _AUTHENTICATION_ERROR not in str(e):
+                raise
+            self._state.disable_cache("the worker rejects its DATASYSTEM_ACCESS_KEY and DATASYSTEM_SECRET_KEY")
+
+    def pre_register_device_memory(self, *args: Any, **kwargs: Any) -> None:
+        # With Remote H2D, a client that has not connected would end the start here.
+        if not self._state.is_disabled:
+            self._client.pre_register_device_memory(*args, **kwargs)
 
     def exist(self, keys: list[str]) -> list[bool]:
         found: list[bool] = []
