@@ -253,6 +253,9 @@ bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed
 else ifeq ($(ONLY),cache)
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.cache $(ARGS)
+else ifeq ($(ONLY),cache-keys)
+bench: $(VENV)/.dev etcd
+	@$(PY) -m bench.cache_keys $(ARGS)
 else ifeq ($(ONLY),pool)
 bench: $(VENV)/.dev etcd $(NEWEST_LAB) mooncake
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.pool

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.support.node import BIN
@@ -35,9 +35,11 @@ def read_key_variables(state_dir: Path) -> dict[str, str]:
     return keys.variables if keys else {}
 
 
-def use_worker(address: str, env: Mapping[str, str], log_dir: Path, key: str, *value: str) -> str:
+def use_worker(
+    address: str, env: Mapping[str, str], log_dir: Path, key: str, *value: str, prefix: Sequence[str] = ()
+) -> str:
     """Set the key if there is a value. Return its value, `REJECTED`, or another error."""
-    words = [sys.executable, "-c", _CLIENT, address, key, *value]
+    words = [*prefix, sys.executable, "-c", _CLIENT, address, key, *value]
     env = {"DATASYSTEM_CLIENT_LOG_DIR": str(log_dir), **env}
     done = subprocess.run(words, env=env, capture_output=True, text=True, timeout=scale(60), check=True)
     return done.stdout.splitlines()[-1]
