@@ -8,7 +8,7 @@ from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import build_group
 from tests.support.cluster_file import STORE
 from tests.support.ports import allocate_ports
-from tests.support.relayed_node import STAGES, relayed
+from tests.support.relayed_node import STAGES, RelayedNode, relayed
 from tests.support.stage_faults import CHECKS
 from tests.support.streams import TEXT
 from tests.support.text_client import build_body
@@ -32,13 +32,15 @@ def running_stages(
     has_store=False,
     policy="fail",
     step_s=0.01,
+    prefill=None,
     decode=None,
     env=None,
     router=STAGES,
+    kind=RelayedNode,
 ):
-    """`faults`: the directory for the lab's faults. `decode`: further flags of that rank. `env`: for both.
+    """`faults`: the directory for the lab's faults. `prefill` and `decode`: further flags of that rank.
 
-    `router`: as for `relayed`.
+    `env`: for both. `router` and `kind`: as for `relayed`.
     """
     env = RANK_ENV | lab.quick_env | lab.device_env | (env or {})
     env |= {"ASCEND_LAB_FAULTS": faults, "ASCEND_LAB_STEP_SECONDS": str(step_s), "OMP_NUM_THREADS": "1"}
@@ -55,7 +57,7 @@ def running_stages(
         )
 
     groups = {
-        "prefill": build_stage("producer", {}),
+        "prefill": build_stage("producer", prefill or {}),
         "decode": build_stage(
             "consumer", {"additional-config": {"recompute_scheduler_enable": True}} | (decode or {})
         ),
@@ -63,7 +65,7 @@ def running_stages(
     # The starting ranks take the CPU from the cache worker.
     cache = {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"} if has_store else {}
     programs = {"vllm": lab.vllm, "python": lab.python}
-    with relayed(groups, router, programs, cache=has_store, checks=CHECKS, **cache) as node:
+    with relayed(groups, router, programs, kind=kind, cache=has_store, checks=CHECKS, **cache) as node:
         try:
             node.wait("serving", lambda: _is_serving(node), 600)
             yield node

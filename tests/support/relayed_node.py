@@ -44,7 +44,7 @@ def build_fake_stage(role, args, **keys):
     return {"model": "tiny", "role": role, "args": args, "kv_connector": connectors, **keys}
 
 
-def relayed(groups, router=None, programs=None, relay=None, **keys):
+def relayed(groups, router=None, programs=None, relay=None, kind=RelayedNode, **keys):
     """Without `router`, the relay chooses the ranks itself. `keys`: as for `cluster_file`.
 
     `router` may be a function, which gets the router's port and those of the groups.
@@ -72,7 +72,7 @@ def relayed(groups, router=None, programs=None, relay=None, **keys):
     routed = {} if "prefill" in router else {"groups": list(groups)}
     router = {"node": "n0", "port": first + 4, "relay": relay or True, **routed, **router}
     programs = {"vllm": ["python", "-m", "yrnode.fake_vllm"], "python": sys.executable, **(programs or {})}
-    return manage(RelayedNode(cluster_file(1, first=first, groups=placed, router=router, bin=programs, **keys), "n0"))
+    return manage(kind(cluster_file(1, first=first, groups=placed, router=router, bin=programs, **keys), "n0"))
 
 
 async def send_deadly_among_streams(node, deadly, ordinary):

@@ -199,6 +199,9 @@ class Cluster(Model):
     """The groups of vLLM ranks, by name."""
     router: Router | None = None
     """The router. None when left out."""
+    share_prefix_cache: Annotated[bool, Effect.NOW] = False
+    """Whether all API keys use one prefix cache. A client can then confirm another's prompt. Otherwise, each named
+    key and each key of a list has [its own](../explanation/security.md#a-prefix-cache-for-each-key)."""
     services: dict[Name, Service] = Field(default={})
     """Programs of your own that yrnode runs too, by name. A name has no dot."""
     spares: Annotated[SparesOrList, Effect.CUSTOM] = Spares()

@@ -9,10 +9,10 @@ from collections import Counter, OrderedDict
 from collections.abc import Sequence
 
 
-def hash_blocks(tokens: list[int], size: int) -> list[str]:
-    """Return a hash for each full block and all tokens before it. As in vLLM, it depends on the hash seed."""
+def hash_blocks(tokens: list[int], size: int, salt: str = "") -> list[str]:
+    """Return a hash for each full block and all tokens before it. As in vLLM, the seed and the salt change it."""
     seed = os.environ.get("PYTHONHASHSEED", "0")
-    parent = b"" if seed == "0" else seed.encode()
+    parent = (b"" if seed == "0" else seed.encode()) + salt.encode(errors="replace")
     hashes = []
     for start in range(0, len(tokens) - size + 1, size):
         parent = hashlib.sha256(parent + array("q", tokens[start : start + size]).tobytes()).digest()

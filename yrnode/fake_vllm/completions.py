@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
@@ -58,6 +59,10 @@ class Completions:
         package = options.middleware.partition(".")[0]
         sys.path += os.environ.get("PYTHONPATH", "").split(os.pathsep)[-1:] if package == RESUMPTION else []
         self._journal = import_module(f"{package}.journal") if package == RESUMPTION else None
+        self._key_caches = None
+        with contextlib.suppress(ImportError):
+            self._key_caches = import_module(f"{RESUMPTION}.key_caches")
+            self._key_caches.switch.record_key_caches()
 
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
@@ -142,6 +147,7 @@ class Completions:
         message = {
             "id": request_id,
             "tokens": tokens,
+            "salt": self._choose_salt(request, None if form is MessagesReply else body.get("cache_salt")) or "",
             "max_tokens": max_tokens if self._options.samples_tokens else 1,
             "answer": continue_text(_get_last_text(body, is_chat))[:max_tokens],
             "generated": len(earlier),
@@ -182,6 +188,15 @@ class Completions:
             return outputs.add_counts(web.json_response(response, status=503 if is_cut else 200))
         finally:
             self._frontend.abort_request(request_id, pending)
+
+    def _choose_salt(self, request: web.Request, own: str | None) -> str | None:
+        """Apply the rule of yrnode's plug-in if the rank has it. `own`: the salt from the request's body."""
+        if self._key_caches is None:
+            return own
+        has_several_keys = self._key_caches.key_gate.has_several_keys()
+        caller = self._key_caches.identify_caller(request.headers, has_several_keys=has_several_keys)
+        salt: str | None = caller.choose_salt(own)
+        return salt
 
     async def _stream(
         self, request: web.Request, outputs: MeteredOutputs, reply: ReplyFormat, journal: Any, earlier: list[str]

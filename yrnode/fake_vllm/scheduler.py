@@ -101,9 +101,9 @@ class Scheduler:
 
     def add(self, message: dict[str, Any]) -> None:
         tokens = message["tokens"]
-        hashes = hash_blocks(tokens, self.options.block_size)
+        hashes = hash_blocks(tokens, self.options.block_size, message.get("salt", ""))
         seed = hashlib.sha256(repr(tokens).encode()).digest()
-        fields = {name: value for name, value in message.items() if name not in ("op", "crash")}
+        fields = {name: value for name, value in message.items() if name not in ("op", "crash", "salt")}
         request = EngineRequest(**fields, hashes=hashes, seed=seed)
         (self.deferred if request.awaits_transfer else self.waiting).append(request)
         if request.awaits_transfer:

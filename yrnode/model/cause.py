@@ -107,6 +107,7 @@ class Reason(OpenEnum):
     REFUSED_SETTINGS = "refused-settings"  # a file that has served has settings that a first start would refuse
     UNPROTECTED = "unprotected"  # a running rank lacks a plug-in's protection against wrong responses
     CACHE_KEYS = "cache-keys"  # a worker runs without its access keys, or a client with other ones
+    SHARED_CACHE = "shared-cache"  # a running rank cannot give each API key its own prefix cache
 
 
 COUNTED_REASONS = frozenset(

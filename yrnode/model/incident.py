@@ -152,6 +152,8 @@ class NodeHealth:
     """The groups whose ranks on this node use the workers without a circuit breaker."""
     groups_hiding_failed_loads: tuple[Name, ...] = ()
     """The groups whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
+    groups_sharing_cache: tuple[Name, ...] = ()
+    """The groups whose ranks on this node cannot give each API key its own prefix cache, although they should."""
     rejecting_settings: tuple[RejectingSettings, ...] = ()
     """The settings for which replicas have rejected requests of this node's relay."""
     faults: NodeFaults | None = NodeFaults()

@@ -64,6 +64,7 @@ class RenderedRevision:
     has_bare_proxy: bool = False
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
+    shares_prefix_cache: bool = False
     has_certificates: bool = False
     is_secured: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""

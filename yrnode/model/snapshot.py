@@ -106,6 +106,8 @@ class ComponentView:
     breaker: BreakerReport | None = None
     """The report of a rank that has or should have a circuit breaker. If it has none, the report has a defect."""
     missing_protections: MissingProtections | None = None
+    lacks_key_caches: bool = False
+    """It is a rank that cannot give each API key its own prefix cache."""
     last_failure: Failure | None = None
     failure_count: int = 0
     restart_count: int = 0

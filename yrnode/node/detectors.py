@@ -11,6 +11,7 @@ from pathlib import PurePath
 from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures, detect_missing_breakers
 from yrnode.explain.incidents.failing_features import detect_failing_features
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
+from yrnode.explain.incidents.shared_caches import detect_shared_caches
 from yrnode.explain.incidents.unprotected_groups import detect_unprotected_groups
 from yrnode.explain.incidents.unreachable_ranks import detect_unreachable_ranks
 from yrnode.model.cause import Cause, Reason
@@ -107,6 +108,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "circuit breakers": detect_missing_breakers,
     "cache loads": detect_hidden_failures,
     "protections": detect_unprotected_groups,
+    "shared caches": detect_shared_caches,
 }
 
 

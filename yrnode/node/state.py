@@ -137,6 +137,11 @@ class NodeState(NodeView):
         if (view.breaker, view.missing_protections) != (breaker, missing):
             self._set(replace(view, breaker=breaker, missing_protections=missing))
 
+    def record_key_caches(self, name: str, instance: str, *, is_lacking: bool) -> None:
+        view = self.components.get(name)
+        if view is not None and view.instance == instance and view.lacks_key_caches != is_lacking:
+            self._set(replace(view, lacks_key_caches=is_lacking))
+
     def reset_checks(self, name: str) -> None:
         """Reset the checks' histories, so that failures during the start do not count afterwards."""
         view = self.components[name]

@@ -44,10 +44,8 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
             # With a restart request, it would be stopped at once to be started again.
             view = replace(view, restart_request=None, fault_injected=False, ready_at=None, start_duration_s=None)
             restart_count = view.restart_count + bool(view.generation)
-            checks = create_check_histories(view.spec)
-            return replace(
-                view, restart_count=restart_count, checks=checks, features={}, breaker=None, missing_protections=None
-            )
+            view = replace(view, features={}, breaker=None, missing_protections=None, lacks_key_caches=False)
+            return replace(view, restart_count=restart_count, checks=create_check_histories(view.spec))
         case ComponentOperation.MARK_READY:
             return replace(view, ready_at=now, start_duration_s=now - before.since)
         case ComponentOperation.MARK_RECOVERED:

@@ -25,6 +25,7 @@ from yrnode.policy.ranks import cache_users, stuck_starts, wrong_answers
 from yrnode.policy.ranks.engine_recovery import find_engine_fault
 from yrnode.policy.ranks.excuses import is_explained_by_recovery
 from yrnode.policy.ranks.failed_handoffs import find_failed_handoff
+from yrnode.policy.ranks.shared_caches import find_sharing_ranks
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import ladder
@@ -69,6 +70,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         shutting_down=snapshot.shutting_down,
         groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),
         groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(snapshot),
+        groups_sharing_cache=tuple(sorted(find_sharing_ranks(snapshot))),
         unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
 

@@ -13,8 +13,9 @@ from typing import Any
 from aiohttp import web
 from pydantic_core import from_json
 
-from yrnode.injected.middleware import marks
+from yrnode.injected.middleware import cache_salts, marks
 from yrnode.relay.access import Access
+from yrnode.relay.cache_salt import choose_salt, insert_salt
 from yrnode.relay.cors import build_cors_headers
 from yrnode.relay.demand import read_demand, read_max_tokens
 from yrnode.relay.errors import RelayError, format_error_event
@@ -49,7 +50,10 @@ class RelayClient:
         is_background = self.api == marks.RESPONSES and fields.get("background")
         self.request = request
         self.access = access
-        self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body, has_router=has_router)
+        self.salt = choose_salt(access, fields)
+        """The salt of the prefix cache of the client's key, or an empty string."""
+        path = request.rel_url.raw_path
+        self.demand = read_demand(request.method, path, fields, body, has_router=has_router, salt=self.salt)
         if is_test_request(request) or _RANDOM.random() < UNAVOIDED_SHARE:
             self.demand = replace(self.demand, ignores_avoidance=True)
         self.is_inference = is_inference(request.method, request.path)
@@ -75,10 +79,21 @@ class RelayClient:
         """The JSON text of `vllm_xargs` up to where the ticket is inserted. Empty if the body gets no ticket."""
         self._arguments_at = 0
         self.asks_for_usage_field = has_router and not self.is_stream
+        if self.salt and fields and self.is_inference and self.demand.may_reach_engine:
+            self._add_salt(fields)
         if sends_tickets and self.may_repeat and self.api:
             # A body that is nested too deeply to be encoded passes unchanged.
             with contextlib.suppress(RecursionError):
                 self._make_room_for_ticket(fields)
+
+    def _add_salt(self, fields: dict[str, Any]) -> None:
+        """Put the salt into the body and into its fields, in place of the client's own. Raises RelayError."""
+        body = insert_salt(self._body, fields, self.salt)
+        fields[cache_salts.FIELD] = self.salt
+        try:
+            self._body = body or encode_body(fields)
+        except RecursionError:
+            raise RelayError(400, "invalid_json", "the request body is nested too deeply") from None
 
     def _make_room_for_ticket(self, fields: dict[str, Any]) -> None:
         """Keep the body as a JSON object in UTF-8 without `vllm_xargs`, which each attempt adds at its end."""

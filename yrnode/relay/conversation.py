@@ -21,10 +21,13 @@ _FIRST_ANSWER = re.compile(r"[\n>|\uff5c](?:[Aa]ssistant|ASSISTANT)[\n:<|\uff5c]
 """Matches the beginning of an assistant's turn in the common chat templates."""
 
 
-def hash_conversation(fields: Mapping[str, Any]) -> bytes | None:
-    """Hash all that precedes the assistant's first turn, in a request of any API. Return None without a prompt."""
+def hash_conversation(fields: Mapping[str, Any], salt: str = "") -> bytes | None:
+    """Hash all that precedes the assistant's first turn, in a request of any API. Return None without a prompt.
+
+    `salt`: that of the key's prefix cache. With another one, the same beginning shares no blocks.
+    """
     beginning = b"".join(text.encode(errors="replace") for text in _list_beginning(fields))
-    return hashlib.sha256(beginning).digest() if beginning else None
+    return hashlib.sha256(salt.encode() + beginning).digest() if beginning else None
 
 
 def is_later_turn(fields: Mapping[str, Any]) -> bool:

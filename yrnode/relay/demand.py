@@ -47,6 +47,8 @@ class Demand:
     """The ranks that were already tried, and lack the stored response that the request needs."""
     has_side_effects: bool = False
     """Whether the request reads or writes the state of one rank, or has tools that vLLM calls itself."""
+    names_blocks: bool = False
+    """Whether its `kv_transfer_params` name the KV blocks that decode should fetch."""
     rejected_by: Target | None = None
     """The rank or the router that has rejected the request, if it is now tried on another replica."""
     ignores_avoidance: bool = False
@@ -83,23 +85,28 @@ class Demand:
         return may_reach_engine(self.method, self.path)
 
 
-def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes, *, has_router: bool = True) -> Demand:
+def read_demand(
+    method: str, path: str, fields: Mapping[str, Any], body: bytes, *, has_router: bool = True, salt: str = ""
+) -> Demand:
     """Return the `Demand` of a request.
 
     `fields`: the parsed body, which is empty unless it is a JSON object. `has_router`: a router is behind the relay.
+    `salt`: that of the key's prefix cache.
     """
     prompts = _count_prompts(fields)
+    transfer = fields.get("kv_transfer_params")
     return Demand(
         method,
         path,
         _read_model(fields, body),
-        hash_conversation(fields),
+        hash_conversation(fields, salt),
         has_router and _fits_vllm_router(path, fields),
         prompts,
         len(body),
         is_later_turn(fields),
         path.endswith(marks.RESPONSES) and bool(fields.get("previous_response_id")),
         has_side_effects=_has_side_effects(path, fields),
+        names_blocks=isinstance(transfer, dict) and bool(transfer.get("remote_block_ids")),
         sequences=_count_sequences(fields, prompts),
     )
 

@@ -16,7 +16,8 @@ import math
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from yrnode.relay.protocol.client_key import ClientKey, derive_cache_id, hash_key, name_file_key
+from yrnode.injected.middleware.cache_salts import derive_cache_id
+from yrnode.relay.protocol.client_key import ClientKey, hash_key, name_file_key
 from yrnode.relay.protocol.messages import ANY_MODEL, NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
@@ -34,6 +35,7 @@ class KeyRing:
         self._file_keys: dict[str, ClientKey] = {}
         """The keys of `groups`, by their hash."""
         self.has_outdated_router = False
+        self.shares_cache = False
         self._changed_at = -math.inf
 
     def update(self, rules: AccessRules) -> None:
@@ -49,6 +51,7 @@ class KeyRing:
             self.groups = answering
             self._file_keys = _identify_keys(answering.values())
         self.has_outdated_router = rules["has_outdated_router"]
+        self.shares_cache = rules.get("shares_cache", False)
 
     @property
     def has_just_changed(self) -> bool:

@@ -6,7 +6,8 @@ import asyncio
 import math
 from collections.abc import Mapping
 
-from yrnode.relay.protocol.client_key import ClientKey, derive_cache_id, hash_key
+from yrnode.injected.middleware.cache_salts import derive_cache_id
+from yrnode.relay.protocol.client_key import ClientKey, hash_key
 from yrnode.relay.protocol.messages import NamedKeyEntry, NamedKeysUpdate
 
 

@@ -26,6 +26,9 @@ def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]
     if table.has_prefill and demand.prompts > 1:
         reason = f"the request has {demand.prompts} prompts, but the router carries only one from prefill to decode"
         raise RelayError(400, _CODE, f"{reason}; send one request for each prompt")
+    if table.has_prefill and demand.names_blocks:
+        # A proxy passes them on if prefill returns none, and they may be the blocks of another client's prompt.
+        raise RelayError(400, "reserved_argument", "kv_transfer_params.remote_block_ids is reserved; remove it")
     if table.router_kind != "vllm-router":
         return
     require_carried_path(table, demand)

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 import aiohttp
 from yarl import URL
 
-from yrnode.injected.middleware import handoffs, marks, sent_streams
+from yrnode.injected.middleware import cache_salts, handoffs, marks, sent_streams
 from yrnode.injected.middleware.stalls import NAME_HEADER
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
@@ -23,7 +23,10 @@ from yrnode.relay.rank_choice import Target
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """The errors after which the target has not received the request. The session's only timeout is to connect."""
 TRANSFER_ERRORS = (aiohttp.ClientError, ConnectionError)
-_OWN_HEADERS = (*handoffs.REQUEST_HEADERS, NAME_HEADER, sent_streams.ID_HEADER)
+_OWN_HEADERS = (
+    *handoffs.REQUEST_HEADERS,
+    *(NAME_HEADER, sent_streams.ID_HEADER, cache_salts.OWNER_HEADER, cache_salts.SALT_HEADER),
+)
 
 
 class Upstream:
@@ -118,6 +121,10 @@ class Upstream:
             headers.append((marks.USAGE_HEADER, "1"))
         if self.stream_id:
             headers.append((sent_streams.ID_HEADER, self.stream_id))
+        if client.access.key.cache_id:
+            headers.append((cache_salts.OWNER_HEADER, client.access.key.cache_id))
+        if client.salt:
+            headers.append((cache_salts.SALT_HEADER, client.salt))
         headers = client.access.authorize(headers, chosen.group, client.demand.model)
         if chosen.prefill is None:
             return self._context.http.request(

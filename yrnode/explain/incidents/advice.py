@@ -498,6 +498,15 @@ ADVICE = {
         condition="a running rank [lacks a protection](../runbook.md#a-group-lacks-a-protection) against wrong "
         "responses, as after an upgrade of yrnode",
     ),
+    Reason.SHARED_CACHE: _act(
+        "API 密钥共用前缀缓存",
+        "restart one replica at a time, or a client can confirm another's prompt; nothing restarts for this",
+        "需要处理：请逐个副本重启，否则客户端可以验证其他客户端的提示词；yrnode 不会因此重启任何组件。",
+        RunbookSection("API keys share a prefix cache", "API 密钥共用前缀缓存"),
+        _RESTART,
+        condition="a running rank [cannot give each API key its own prefix cache]"
+        "(../runbook.md#api-keys-share-a-prefix-cache), as after an upgrade of yrnode",
+    ),
     Reason.REFUSED_SETTINGS: _act(
         "配置存在已知问题",
         "correct the cluster file, or responses may be wrong; other changes are refused; nothing restarts for this",

@@ -13,6 +13,7 @@ from yrnode.injected.middleware import (
     grammar,
     handoff_terms,
     hybrid_hits,
+    key_caches,
     key_gate,
     preemption,
     pushed_transfers,
@@ -32,6 +33,7 @@ def register() -> None:
     # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
     os.register_at_fork(after_in_child=_add_method)
     key_gate.register()
+    key_caches.register()
     failed_transfers.register()
     pushed_transfers.register()
     shortened_prompts.register()

@@ -17,6 +17,10 @@ OFF_FILE = "resumption.off"
 """The file whose presence turns resumption off in the rank. It contains the reason."""
 ENDED_PEERS_FILE = "ended-peers"
 """The file in which the daemon lists the URLs of the decode ranks whose earlier processes are all gone."""
+SHARED_CACHE_FILE = "shared-prefix-cache"
+"""The file whose presence lets the rank's API keys share their prefix cache."""
+KEY_CACHES_FILE = "key-caches"
+"""The file with which a running server shows the daemon that it can give each API key its own prefix cache."""
 _WORKING_DIR = Path(__file__).absolute().parents[2]
 _WEIGHTS = (".safetensors", ".bin", ".pt", ".gguf")
 _SAMPLE_BYTES = 4096
@@ -33,6 +37,14 @@ def has_middleware() -> bool:
 
 def is_off(api: str = "") -> bool:
     return os.access(f"{_WORKING_DIR}/{name_off_file(api)}", os.F_OK)
+
+
+def shares_cache() -> bool:
+    return os.access(f"{_WORKING_DIR}/{SHARED_CACHE_FILE}", os.F_OK)
+
+
+def record_key_caches() -> None:
+    (_WORKING_DIR / KEY_CACHES_FILE).touch()
 
 
 def list_ended_peers(written_after: float) -> list[str]:

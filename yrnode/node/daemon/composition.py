@@ -57,7 +57,7 @@ from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import PersistedState
-from yrnode.node.ranks import cache_epochs
+from yrnode.node.ranks import cache_epochs, key_caches
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.ranks.start_tracker import StartTracker
@@ -203,6 +203,8 @@ def build_node(
     node.add_tasks(background.start_periodic_task("features", feature_watch.read_ranks, feature.READ_PERIOD_S))
     epochs = cache_epochs.EpochWriter(state)
     node.add_tasks(background.start_periodic_task("cache epochs", epochs.write_epochs, cache_epochs.PERIOD_S))
+    key_cache_watch = key_caches.KeyCacheWatch(state)
+    node.add_tasks(background.start_periodic_task("key caches", key_cache_watch.update_ranks, key_caches.PERIOD_S))
     _start_host_checks(node, revisions.validator, groups.registrar)
 
     supervisor = Supervisor(

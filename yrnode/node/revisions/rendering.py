@@ -207,6 +207,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         is_entry_open=bool(cluster.router and cluster.router.is_left_open),
         has_bare_router=bool(cluster.router and cluster.router.is_bare),
         has_bare_proxy=has_bare_proxy(cluster),
+        shares_prefix_cache=cluster.share_prefix_cache,
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         is_secured=cluster.is_secured,
         error=loaded.error,

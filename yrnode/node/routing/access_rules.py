@@ -41,6 +41,7 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
         "node_addresses": [],
         "test_sources": [node.address for node in cluster.nodes.values()],
         "gateways": list(router.gateways),
+        "shares_cache": cluster.share_prefix_cache,
     }
 
 

@@ -38,11 +38,6 @@ def hash_key(key: str) -> str:
     return hashlib.sha256(_encode(key)).hexdigest()
 
 
-def derive_cache_id(key: str) -> str:
-    """Return the identity of a key's prefix cache. It cannot be derived from the stored hash."""
-    return hashlib.sha256(b"yrnode cache\0" + _encode(key)).hexdigest()[:32]
-
-
 @functools.cache
 def name_file_key(key: str) -> str:
     """Return the name of a key from the cluster file, such as `file:3fa2c1d0`. It depends only on the key."""

@@ -86,7 +86,14 @@ class GroupKeys(TypedDict):
     """A text that changes when the group's ranks restart. It is empty if `keys` are only a guess."""
 
 
-class AccessRules(TypedDict):
+class CacheRules(TypedDict, total=False):
+    """Delete in 0.8.0, and move its key into `AccessRules`: a daemon of 0.6.0 does not send it."""
+
+    shares_cache: bool
+    """Whether all API keys use one prefix cache."""
+
+
+class AccessRules(CacheRules):
     """The rules by which the relay authenticates and authorizes requests."""
 
     is_guarded: bool

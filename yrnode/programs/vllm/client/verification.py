@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 import aiohttp
 
 from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
+from yrnode.injected.middleware.cache_salts import FIELD, derive_salt
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.json_text import decode_body
 from yrnode.programs.base.checks.http import describe_request_error, send_request
@@ -100,7 +101,8 @@ class RankToVerify:
             return await read_cache_counts(http, self.server.url, self.server.ranks)
 
     async def send_prompt(self, seed: int, words: int, timeout_s: float) -> PromptResult:
-        prompt = completion.create_long_prompt(words, seed)
+        # With this salt, ranks share the prompt's blocks even if their API keys have separate caches.
+        prompt = replace(completion.create_long_prompt(words, seed), fields={FIELD: derive_salt("", "verification")})
         try:
             async with _open_session() as http:
                 if reason := await _find_lack_of_room(http, self.server, prompt.text):

@@ -69,7 +69,8 @@ def choose_middleware_arguments(spec: ComponentSpec) -> tuple[str, ...]:
 def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, ...]:
     """Configure the middleware for a start, and return its arguments. `fault`: of the previous instance."""
     directory = spec.working_dir
-    (directory / switch.SETTINGS_FILE).unlink(missing_ok=True)
+    for name in (switch.SETTINGS_FILE, switch.KEY_CACHES_FILE):
+        (directory / name).unlink(missing_ok=True)
     if not spec.resumption:
         return ()
     # The handoff needs the middleware even then. The off file still keeps it from resuming streams.

@@ -1,0 +1,119 @@
+"""A plug-in of the API server: each API key has its own prefix cache, and its own stored responses.
+
+The salt is set where a sequence leaves for the engine, which covers every route, and each step of a beam search.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections import UserDict
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import ModuleType
+from typing import Any
+
+from yrnode.injected.hooks import patch_when_imported, wrap_method
+from yrnode.injected.middleware import asgi, cache_salts, key_gate, switch
+from yrnode.injected.middleware.asgi import Message, Receive, Send
+
+log = logging.getLogger("vllm.yrnode")
+
+APPLICATION_MODULE = "fastapi.applications"
+RESPONSES_MODULE = "vllm.entrypoints.openai.responses.serving"
+_HEADERS = ("authorization", cache_salts.OWNER_HEADER, cache_salts.SALT_HEADER)
+_STORES = ("response_store", "msg_store", "event_store", "background_tasks")
+"""The attributes in which vLLM keeps stored responses by their ID."""
+
+
+@dataclass(frozen=True)
+class Caller:
+    """The client of one request. The defaults are for the single key of a model."""
+
+    owner: str = ""
+    """The key to which its stored responses belong."""
+    relay_salt: str = ""
+    cache_id: str = ""
+    """The identity of the cache of the key that this rank has got, if that is one of several."""
+
+    def choose_salt(self, salt: str | None) -> str | None:
+        """Return the salt of a sequence. `salt`: the one that vLLM has taken from the request's body."""
+        if self.relay_salt:
+            return self.relay_salt
+        if self.cache_id and not cache_salts.is_derived(salt):
+            return cache_salts.derive_salt(self.cache_id, salt)
+        return salt
+
+
+_SINGLE_KEY = Caller()
+_CALLER: ContextVar[Caller] = ContextVar("caller", default=_SINGLE_KEY)
+
+
+def identify_caller(headers: Mapping[str, str], *, has_several_keys: bool) -> Caller:
+    """Identify the client by a relay's headers, or else by its key. The key gate tests whether that is valid."""
+    key = headers.get("authorization", "").partition(" ")[2]
+    cache_id = cache_salts.derive_cache_id(key) if has_several_keys else ""
+    relay_salt = headers.get(cache_salts.SALT_HEADER, "")
+    return Caller(
+        owner=headers.get(cache_salts.OWNER_HEADER) or cache_id,
+        relay_salt=relay_salt if cache_salts.is_derived(relay_salt) else "",
+        cache_id="" if cache_id and switch.shares_cache() else cache_id,
+    )
+
+
+@functools.cache
+def register() -> None:
+    patch_when_imported(APPLICATION_MODULE, lambda module: wrap_method(module.FastAPI, "__call__", _serve))
+    patch_when_imported(RESPONSES_MODULE, _patch_responses)
+
+
+def _serve(
+    serve: Callable[..., Awaitable[None]], app: Any, scope: Message, receive: Receive, send: Send
+) -> Awaitable[None]:
+    if scope["type"] == "lifespan":
+        _hook_engine(app)
+    else:
+        headers = {name: asgi.read_header(scope, name) for name in _HEADERS}
+        # It is set for every request, because the next one of a connection may inherit the context of this one.
+        _CALLER.set(identify_caller(headers, has_several_keys=key_gate.has_several_keys()))
+    return serve(app, scope, receive, send)
+
+
+def _hook_engine(app: Any) -> None:
+    """Salt the sequences of a server that starts, and show the daemon that this works."""
+    try:
+        wrap_method(app.state.engine_client.engine_core, "add_request_async", _submit_sequence)
+        switch.record_key_caches()
+    except Exception as e:
+        log.warning("yrnode: API keys may share their prefix cache: %r", e)
+
+
+def _submit_sequence(
+    submit: Callable[..., Awaitable[Any]], request: Any, *args: Any, **kwargs: Any
+) -> Awaitable[Any]:
+    caller = _CALLER.get()
+    if caller.relay_salt or caller.cache_id:
+        request.cache_salt = caller.choose_salt(request.cache_salt)
+    return submit(request, *args, **kwargs)
+
+
+def _patch_responses(module: ModuleType) -> None:
+    def create(initialize: Callable[..., None], serving: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(serving, *args, **kwargs)
+        for name in _STORES:
+            if type(getattr(serving, name, None)) is dict:
+                setattr(serving, name, _OwnEntries())
+
+    wrap_method(module.OpenAIServingResponses, "__init__", create)
+
+
+class _OwnEntries(UserDict[str, Any]):
+    """A dictionary in which each request sees only the entries of its client's key."""
+
+    def __init__(self) -> None:
+        self._by_owner: dict[str, dict[str, Any]] = {}
+
+    @property
+    def data(self) -> dict[str, Any]:  # type: ignore[override]
+        return self._by_owner.setdefault(_CALLER.get().owner, {})
