@@ -34,6 +34,7 @@ from yrnode.model.json_text import parse_json
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
+from yrnode.node.operator.named_keys import AddKeyRequest, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest
 from yrnode.node.operator.rollout import RollbackRequest, RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
@@ -183,6 +184,10 @@ async def _list_revisions(request: web.Request, body: HistoryRequest) -> list[Re
     return await request.app[NODE].describe_revisions(body)
 
 
+async def _list_keys(request: web.Request, body: ListKeysRequest) -> object:
+    return await request.app[NODE].list_keys(body)
+
+
 async def _collect_evidence(request: web.Request, body: TrafficQuery) -> object:
     return list(map(asdict, await request.app[NODE].collect_evidence(body)))
 
@@ -258,6 +263,16 @@ REQUESTS = {
         "revisions.ConfigJson",
         body=_ANY_BODY,
     ),
+    "add-key": Route(
+        "create a named API key",
+        _with_requester(NodeHandle.add_key),
+        "keys.AddedKeyJson | keys.KeyPlanJson",
+        body=AddKeyRequest,
+    ),
+    "revoke-key": Route(
+        "revoke a named API key", _with_requester(NodeHandle.revoke_key), "keys.RevokedKeyJson", body=RevokeKeyRequest
+    ),
+    "list-keys": Route("the names of the API keys", _list_keys, "keys.KeyListJson", body=ListKeysRequest),
     "recover-etcd": _revision_route(
         "start a new etcd on this node, or follow one",
         _with_requester(NodeHandle.request_etcd_recovery),

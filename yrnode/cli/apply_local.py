@@ -21,9 +21,11 @@ from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest, name_revision
+from yrnode.node.operator.api_keys import evaluate_scripts, keep_closed, list_key_warnings
 from yrnode.node.operator.apply import reject_closed_entry, reject_fixed_changes, reject_redacted_secrets
+from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
-from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.revisions.security import lacks_default_certificates
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
 from yrnode.process.lock import is_node_locked, lock_node
@@ -57,7 +59,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
     )
-    revision = replace(revision, is_secured=current.is_secured or args.secure)
+    revision = replace(revision, is_secured=current.is_secured or args.secure, generated_key=current.generated_key)
     files = RevisionFiles(renderer.state_dir)
     saved = filter(None, map(files.load_text, reversed(files.list_ids())))
     revision = renderer.interpret_text(revision, [*saved, current], file)
@@ -66,8 +68,11 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)
+    key_lines: list[str] = []
     if text != current.text:
-        reject_closed_entry(renderer.load_revision(current, old), new, file)
+        loaded = renderer.load_revision(current, old)
+        reject_closed_entry(loaded, new, file)
+        key_lines = _compare_api_keys(renderer, LoadedRevision(revision, new), loaded, file)
     # Each node decides this alone, and all must arrive at the same ID.
     if current.hash_seeds and not has_overriding_program(new, renderer.caller_env):
         revision = replace(revision, hash_seeds=choose_hash_seeds(new, revision.id, old))
@@ -79,7 +84,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
         if is_changed
         else f"no change: {file} equals revision {current.number}"
     )
-    print_progress(args, title, *format_changes(changes))
+    print_progress(args, title, *format_changes(changes), *(f"  {line}" for line in key_lines))
     if warning := describe_opening(old, new):
         print_progress(args, f"warning: {warning}")
     if secures:
@@ -109,6 +114,19 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
     result: LocalApplyJson = {"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}
     print_json(args, result)
     return 0
+
+
+def _compare_api_keys(renderer: Renderer, new: LoadedRevision, current: LoadedRevision, file: str) -> list[str]:
+    """Return the plan's lines about API keys. Raises UsageError if the file would open a cluster with named keys."""
+    new = evaluate_scripts(renderer, new, current)
+    keys = PersistedState(renderer.state_dir).load_named_keys()
+    # Each node would generate another key.
+    if keys and keep_closed(new, current, keys, file, is_rollback=False) is not new:
+        advice = "keep the key now, and remove it with yrnode apply while the cluster runs"
+        raise UsageError(f"{file}: it removes the API key of ranks, and the cluster has named keys; {advice}")
+    files = RevisionFiles(renderer.state_dir)
+    known = list(filter(None, map(files.load_text, reversed(files.list_ids()))))
+    return list(list_key_warnings(renderer, new, current, known))
 
 
 def _is_running(local: LocalConfig) -> bool:

@@ -13,7 +13,7 @@ from yrnode.cli.rollout import read_config
 from yrnode.cli.table import format_table, print_result, print_warnings
 from yrnode.config.decoding import clean_text
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.model.text import sanitize_text, shorten_names
+from yrnode.model.text import WARNING_MARK, sanitize_text, shorten_names
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DiffJson
@@ -60,7 +60,10 @@ def run(args: argparse.Namespace) -> int:
                 "config diff: this version of yrnode cannot read one of the revisions; see yrnode config show"
             )
         lines = [f"from revision {old} to revision {new}:", *(format_changes(changes) or ["  no value has changed"])]
-        result: DiffJson = {"from": old, "to": new, "changes": changes}
+        # Delete in 0.8.0: the default, for a daemon of 0.6.0.
+        api_keys = revisions[1].get("api_keys", [])
+        lines += [f"  {line}" for line in api_keys]
+        result: DiffJson = {"from": old, "to": new, "changes": changes, "api_keys": api_keys}
         print_result(args, result, lines)
     return 0
 
@@ -79,6 +82,7 @@ def _format_history(revisions: list[dict[str, Any]], config: ConfigJson) -> list
     valid = {revision["number"]: revision["id"] for revision in revisions}
     for revision in reversed(revisions):
         changes = [f"{change['key']} {format_change(change)}" for change in revision["changes"] or ()]
+        changes = [line.removeprefix(WARNING_MARK) for line in revision.get("api_keys", ())] + changes
         changes += ["a script of env_from was edited"] if revision["scripts_edited"] else []
         users = dict.fromkeys(
             target["name"] for target in config["targets"] if target["revision"] == revision["number"]

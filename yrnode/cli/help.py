@@ -36,6 +36,7 @@ TASKS = {
         "apply": "cluster.yaml --dry-run",
         "rollout": "serve --drain 5m",
         "config": "diff 4 5",
+        "keys": "add team-a",
         "render": "--all",
     },
     "Maintain": {

@@ -37,6 +37,7 @@ COMMANDS = {
     "apply": ("apply", "make a cluster file the current revision on all nodes; most changes then need a rollout"),
     "rollout": ("rollout", "run a rolling update of groups, cache, router or etcd to the current revision"),
     "config": ("config", "show the revisions of the cluster file: history, text and differences"),
+    "keys": ("keys", "add, revoke and list the named API keys of clients, without a restart"),
     "start": ("control", "start a component, a group, a node, or all"),
     "stop": ("control", "stop a component, a group, a node, or all"),
     "restart": ("control", "restart a component, a group, or all, with the revision that it runs"),

@@ -227,6 +227,7 @@ class Cluster(Model):
     """Directory for the output of the components."""
 
     _is_secured: bool = False
+    _generated_key: str = ""
 
     @property
     def is_secured(self) -> bool:
@@ -236,6 +237,16 @@ class Cluster(Model):
     def with_security(self, is_secured: bool) -> "Cluster":
         cluster = self.model_copy()
         cluster._is_secured = is_secured
+        return cluster
+
+    @property
+    def generated_key(self) -> str:
+        """The API key of the ranks that have none, or an empty string. The revision stores it."""
+        return self._generated_key
+
+    def with_generated_key(self, key: str) -> "Cluster":
+        cluster = self.model_copy()
+        cluster._generated_key = key
         return cluster
 
     @property

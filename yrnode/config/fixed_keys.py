@@ -52,7 +52,7 @@ def merge_current_keys(cluster: Cluster, current: Cluster) -> Cluster:
         "router": _match_router_form(merged.router, current.router),
     }
     model = _ShrunkCluster if current.has_one_node else Cluster
-    return model.model_construct(**values).with_security(current.is_secured)
+    return model.model_construct(**values).with_security(current.is_secured).with_generated_key(cluster.generated_key)
 
 
 def _match_router_form(router: Router | None, current: Router | None) -> Router | None:

@@ -169,6 +169,7 @@ DiffJson = TypedDict(
         "from": Annotated[int, Doc("the first revision")],
         "to": Annotated[int, Doc("the second revision")],
         "changes": Annotated[list[ChangeJson], Doc("the changed keys")],
+        "api_keys": Annotated[list[str], Doc("the API keys that are added, brought back or removed, as text")],
     },
 )
 

@@ -6,6 +6,7 @@ from yrnode.interface import commands, incidents
 from yrnode.interface.availability import AvailabilityJson
 from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
 from yrnode.interface.etcd_recovery import EtcdRecoveryJson
+from yrnode.interface.keys import AddedKeyJson, KeyListJson, RevokedKeyJson
 from yrnode.interface.notify import NotifyJson
 from yrnode.interface.revisions import RevisionJson
 from yrnode.interface.spares import ReplacementPlanJson
@@ -65,6 +66,9 @@ COMMAND_OUTPUTS: dict[str, Any] = {
     "config history": list[RevisionJson],
     "config show": RevisionJson,
     "config diff": commands.DiffJson,
+    "keys add": AddedKeyJson,
+    "keys revoke": RevokedKeyJson,
+    "keys list": KeyListJson,
     **dict.fromkeys(("start", "stop", "restart", "pause", "resume", "fence"), ControlImpactJson),
     "drain": commands.DrainResultJson | DrainImpactJson,
     "recover-etcd": EtcdRecoveryJson,

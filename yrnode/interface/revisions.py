@@ -100,6 +100,7 @@ class RevisionJson(TypedDict):
     applied_at: Annotated[float, Doc("when the revision was applied, as Unix time")]
     scripts_edited: Annotated[bool, Doc("the revision includes an edit of an `env_from` script")]
     changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous valid revision in the list")]
+    api_keys: Annotated[list[str], Doc("the API keys that these differences add, bring back or remove, as text")]
     text: NotRequired[Annotated[str, Doc("the cluster file, redacted; not in the history")]]
     warnings: NotRequired[
         Annotated[list[str], Doc("warnings about suspicious values, with their lines; not in the history")]

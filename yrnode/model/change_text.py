@@ -13,6 +13,9 @@ def describe_change(old: object, new: object) -> str:
     is_large = isinstance(old or new, dict) and len(json.dumps(old or new)) > MAX_VALUE_LENGTH
     if is_large and None in (old, new):
         return "added" if old is None else "removed"
+    if old == new:
+        # The values are redacted.
+        return "changed"
     return f"{_format_value(old)} -> {_format_value(new)}"
 
 

@@ -11,6 +11,7 @@ from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
+from yrnode.model.named_key import NamedKey
 from yrnode.model.remedy import LadderReport
 from yrnode.model.replacement import Replacements, Shutdown
 from yrnode.model.revision import ComponentRollout, CurrentRevision, RolloutRequest
@@ -134,6 +135,8 @@ class NodeRegistration:
     downtimes: tuple[Downtime, ...] = ()
     start_command: Text = ""
     """What starts this daemon on its host. Empty if it cannot find that out."""
+    relay_keys: Name = ""
+    """The digest of the named keys that its relay accepts. Empty without a relay, or while that is unknown."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "start_command")
@@ -207,6 +210,8 @@ class ClusterState:
     newer_values: Mapping[str, str] = field(default_factory=dict)
     replacements: Replacements = field(default_factory=Replacements)
     shutdowns: Mapping[str, Shutdown] = field(default_factory=dict)
+    named_keys: Mapping[str, NamedKey] = field(default_factory=dict)
+    """By their hash."""
     cache_keys: CacheKeys | None = None
     cache_keys_revision: int = 0
 

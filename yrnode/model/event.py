@@ -120,6 +120,8 @@ class EventType(OpenEnum):
     OPERATOR_FENCE = "operator-fence", "fence requested"
     OPERATOR_RECOVER_ETCD = "operator-recover-etcd", "recovery requested"
     OPERATOR_REPLACE = "operator-replace", "replacement requested"
+    OPERATOR_ADD_KEY = "operator-add-key", "API key added"
+    OPERATOR_REVOKE_KEY = "operator-revoke-key", "API key revoked"
     OPERATOR_DRAIN = "operator-drain", "drain requested"
     OPERATOR_CLEAN = "operator-clean", "leftovers removed"
     REQUEST_ACCEPTED = "request-accepted", "request accepted"

@@ -65,6 +65,8 @@ class RenderedRevision:
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
     shares_prefix_cache: bool = False
+    closed_targets: frozenset[str] = frozenset()
+    """The targets that get `Revision.generated_key`."""
     has_certificates: bool = False
     is_secured: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""

@@ -36,7 +36,9 @@ class Revision:
     `guards_entry`: the default of `router.guard` for this text. New text that relies on the default has true.
     `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0.
     `is_secured`: the cluster has certificates for etcd and keys for the worker by default. It is true in the first
-    revision of a cluster that 0.7.0 or later creates, or from `--secure` on. Every later revision inherits it."""
+    revision of a cluster that 0.7.0 or later creates, or from `--secure` on. Every later revision inherits it.
+    `generated_key`: the API key of the ranks that have none. `apply` generates it once for a cluster with named keys,
+    and every later revision inherits it too."""
 
     number: Count
     text: str
@@ -50,16 +52,18 @@ class Revision:
     guards_entry: bool = False
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
     is_secured: bool = False
+    generated_key: Name = field(default="", repr=False)
 
     @property
     def id(self) -> str:
         """The revision's ID, such as `7-3fa9c1d2`.
 
-        It covers the reading and the seeds, so all nodes render the same commands for it. Seeds add a part in the
-        middle, so the end still identifies the text.
+        It covers the reading, the seeds and the generated key, so all nodes render the same commands for it. The last
+        two add a part in the middle, so the end still identifies the text.
         """
-        seeds = f"{hash_text(json.dumps(sorted(self.hash_seeds.items())))}-" if self.hash_seeds else ""
-        return f"{self.number}-{seeds}{hash_text(self.text, self.reading)}"
+        seeds = json.dumps(sorted(self.hash_seeds.items())) if self.hash_seeds else ""
+        middle = f"{hash_text(seeds + self.generated_key)}-" if seeds or self.generated_key else ""
+        return f"{self.number}-{middle}{hash_text(self.text, self.reading)}"
 
 
 def hash_text(text: str, reading: str = FIRST_READING) -> str:

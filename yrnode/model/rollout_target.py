@@ -9,6 +9,8 @@ from enum import Enum, auto
 from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange, RolloutState
 
+GENERATED_KEY_SETTING = "generated API key"
+"""The setting of the targets that get `Revision.generated_key`. Its value is never the key."""
 HANDOFF_SETTING = "handoff through the relay"
 """A derived setting of `kind: relay` and of its prefill and decode groups."""
 

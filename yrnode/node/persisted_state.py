@@ -1,4 +1,4 @@
-"""State that outlives the daemon: group records, operators' requests, which data etcd had, the remedies.
+"""State that outlives the daemon: group records, operators' requests, which data etcd had, remedies, named keys.
 
 A group record is saved before this node reports that it is clean or starts a member. Stops and operators' requests
 do not wait for that: a disk that is full or does not answer must not prevent a stop.
@@ -18,6 +18,7 @@ from yrnode.model.cluster import OperatorRequest
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.limits import Count, Name, Text
+from yrnode.model.named_key import NamedKeys
 from yrnode.model.remedy import Ladder
 from yrnode.model.snapshot import GroupView
 from yrnode.process import json_file
@@ -28,6 +29,7 @@ ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"
 LADDER_FILE = "remedies.json"
 BACKENDS_FILE = "router-backends.json"
+NAMED_KEYS_FILE = "named-keys.json"
 GROUPS_DIR = "groups"
 T = TypeVar("T")
 
@@ -147,6 +149,13 @@ class PersistedState:
 
     def load_backends(self) -> frozenset[str]:
         return frozenset((self._read(self._dir / BACKENDS_FILE, _SavedBackends) or _SavedBackends()).urls)
+
+    def write_named_keys(self, keys: NamedKeys) -> None:
+        """Write them at once. The call blocks, because thousands of keys take too long for the event loop."""
+        self._get_file(self._dir / NAMED_KEYS_FILE, NamedKeys).write(keys)
+
+    def load_named_keys(self) -> NamedKeys | None:
+        return self._read(self._dir / NAMED_KEYS_FILE, NamedKeys)
 
     def _write(self, path: Path, record: object) -> Future[None]:
         return self._get_file(path, type(record)).save(record)

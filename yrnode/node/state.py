@@ -20,6 +20,7 @@ from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.named_key import NamedKeys
 from yrnode.model.protection import MissingProtections
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.revision import RolloutState
@@ -47,6 +48,10 @@ class NodeState(NodeView):
     """See `NodeTraffic`."""
     clock_changes: int = 0
     """How often the wall clock was set."""
+    named_keys: NamedKeys | None = None
+    """None until they are read from `state_dir` or etcd. Meanwhile, the relay keeps the ones that it has."""
+    relay_keys: str = ""
+    """The digest of the named keys that all processes of the relay report, if they agree."""
     cache_keys: CacheKeys | None = None
     """This node's copy of the access keys that the cluster has generated."""
 

@@ -19,6 +19,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 
 
 def create_host(
@@ -39,7 +40,7 @@ def create_hosts(
     """Evaluate `env_from` once, and return the hosts of several nodes."""
     env = environment.filter_environment(caller_env, engine=True)
     sources = cluster.env_from if scripts is None else scripts
-    engine_env = evaluate_sources(sources, cluster.bin.vllm, env)
+    engine_env = evaluate_engine_env(cluster, sources, env)
     skipped = [name for name, _ in list_commands([entry for entry in cluster.env_from if entry not in sources])]
     copied = find_copied_datasystem(cluster, caller_env)
     hosts = []
@@ -48,6 +49,14 @@ def create_hosts(
         placeholders = {name: f"<{name} on {node}>" for name in skipped}
         hosts.append(Host(cluster, node, caller_env, engine_env | placeholders, nic, copied_datasystem=copied))
     return hosts
+
+
+def evaluate_engine_env(cluster: Cluster, sources: Sequence[EnvSource], env: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment after these entries of `env_from`. The generated key counts only if it has none."""
+    engine_env = evaluate_sources(sources, cluster.bin.vllm, env)
+    if cluster.generated_key and not engine_env.get(API_KEY_VARIABLE):
+        return {**engine_env, API_KEY_VARIABLE: cluster.generated_key}
+    return engine_env
 
 
 def list_present_scripts(cluster: Cluster) -> list[Path]:

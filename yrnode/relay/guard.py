@@ -86,6 +86,8 @@ class EntryGuard:
         trace.record.key = key.position
         trace.record.key_name = key.name
         trace.offered_keys = keys
+        # No test of yrnode has a named key, and its client must not escape the accounting.
+        trace.is_test = trace.is_test and not key.is_named
         trace.is_routine = trace.is_test or self._is_health_check(request) or self._has_node_secret(request)
 
     def _is_health_check(self, request: web.BaseRequest) -> bool:

@@ -17,14 +17,14 @@ class NamedKeys:
         """Identifies the keys for the daemon, which sends them again only if it has others."""
         self.are_received = asyncio.Event()
         self._by_hash: Mapping[str, NamedKeyEntry] = {}
-        self._changed_at = -math.inf
+        self._sent_at = -math.inf
 
     def update(self, update: NamedKeysUpdate | None) -> None:
         """Replace the keys. An update that a later one has overtaken must not bring back a revoked key."""
-        if update is not None and update["changed_at"] >= self._changed_at:
+        if update is not None and update["sent_at"] >= self._sent_at:
             self.digest = update["digest"]
             self._by_hash = update["by_hash"]
-            self._changed_at = update["changed_at"]
+            self._sent_at = update["sent_at"]
             self.are_received.set()
 
     def identify(self, key: str) -> ClientKey | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 from hashlib import sha256
@@ -19,6 +20,7 @@ from yrnode.model.cluster import (
     StoredRecord,
 )
 from yrnode.model.group import GroupRecord, PhaseReport
+from yrnode.model.named_key import NamedKey
 from yrnode.model.replacement import Replacements, Shutdown
 from yrnode.model.revision import CurrentRevision, get_number
 from yrnode.store.codec import InvalidValueError, NewerValueError, decode_as, decode_data_id
@@ -29,6 +31,7 @@ log = logging.getLogger("yrnode.store")
 
 MAX_REPORTED_VALUES = 100
 """If more keys have invalid values, the others are ignored without a line in the log."""
+_KEY_HASH = re.compile("[0-9a-f]{64}")
 
 
 def apply_events(
@@ -88,6 +91,8 @@ def apply_events(
                 if group not in changed_reports:
                     changed_reports[group] = change("reports_by_group")[group] = dict(state.phase_reports(group))
                 _set_or_remove(changed_reports[group], node, value)
+            case ("named-keys", key_hash):
+                _set_or_remove(change("named_keys"), key_hash, value)
             case (("fences" | "nodes" | "requests" | "shutdowns") as part, name):
                 _set_or_remove(change("operator_requests" if part == "requests" else part), name, value)
     return replace(state, **changes)
@@ -109,6 +114,10 @@ def _decode_value(parts: tuple[str, ...], kv: KeyValue, names: KnownNames) -> An
             if (keys := decode_cache_keys(kv.value)) is None:
                 raise InvalidValueError("not a pair of access keys")
             return keys
+        case ("named-keys", key_hash):
+            if not _KEY_HASH.fullmatch(key_hash):
+                raise InvalidValueError("not the hash of an API key")
+            return decode_as(NamedKey, kv.value)
         case ("shutdowns", _):
             return decode_as(Shutdown, kv.value)
         case ("groups", _, "record"):

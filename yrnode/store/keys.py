@@ -28,6 +28,8 @@ class ClusterKeys:
         self.groups = self.root + "groups/"
         self.operator_requests = self.root + "requests/"
         self.fences = self.root + "fences/"
+        self.named_keys = self.root + "named-keys/"
+        """The rest of each key is the hash of an API key."""
 
     def check_key(self, node: str) -> str:
         """Return the key that a node's health checks write and read."""

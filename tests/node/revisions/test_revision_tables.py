@@ -241,6 +241,16 @@ def test_a_group_gets_a_new_node_without_a_restart_of_the_cache() -> None:
     assert node.decide_revisions() == {"blue": 2}
 
 
+@pytest.mark.parametrize(("closed", "is_good"), [("green", False), ("blue", True)])
+def test_the_revision_that_closes_a_group_is_good_once_it_is_ready(closed: str, is_good: bool) -> None:
+    node = TwoRevisions(FLAG)
+    node.run({"blue": RolloutState(node.new, 1, node.old, has_served=True)})
+    rendered = node.state.revisions.rendered
+    rendered[node.new] = replace(rendered[node.new], closed_targets=frozenset([closed]))
+    writes = [action for action in decide_actions(node.create_snapshot()) if isinstance(action, WriteRecords)]
+    assert [write.record.rollout.good for write in writes] == [node.new] * is_good
+
+
 def test_a_revision_is_good_after_ten_minutes() -> None:
     node = TwoRevisions(FLAG)
     node.run({"blue": RolloutState(node.new, 1, node.old, has_served=True)})

@@ -22,7 +22,7 @@ _STATE_FILES = (
     *("answers.json", "availability.json", "cluster-version.json", "etcd-data.json", "etcd-member.json"),
     *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
-    *("downtimes.json", "events.seq", "good-starts.json", "start-times.json", "yrnode.lock"),
+    *("downtimes.json", "events.seq", "good-starts.json", "named-keys.json", "start-times.json", "yrnode.lock"),
     CACHE_KEYS_FILE,
 )
 _DIGEST = "[0-9a-f]{12}"
@@ -83,7 +83,7 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
         OwnEntries(own.state_dir, "|".join([components, *map(re.escape, _STATE_FILES)])),
         OwnEntries(own.state_dir / CERTS_DIR.name, certificates, is_own_directory=True),
         OwnEntries(own.state_dir / "groups", r".+\.json", is_own_directory=True),
-        OwnEntries(own.state_dir / "revisions", r"\d+-[0-9a-f]+\.json", is_own_directory=True),
+        OwnEntries(own.state_dir / "revisions", r"\d+(-[0-9a-f]+){1,2}\.json", is_own_directory=True),
     ]
 
 

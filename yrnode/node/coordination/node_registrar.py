@@ -109,6 +109,11 @@ class NodeRegistrar:
             self.registration = replace(self.registration, downtimes=downtimes)
             self.publish()
 
+    def publish_relay_keys(self, digest: str) -> None:
+        if digest != self.registration.relay_keys:
+            self.registration = replace(self.registration, relay_keys=digest)
+            self.publish()
+
     def publish_ladder(self, report: LadderReport) -> None:
         if report != self.registration.ladder:
             self.registration = replace(self.registration, ladder=report)
@@ -157,8 +162,9 @@ class NodeRegistrar:
     async def _claim_name(self) -> None:
         """Write the key when another machine has released it, or when it was deleted or overwritten."""
         stored = self.node_state.cluster.nodes.get(self.node_state.node_name)
-        # Restarts depend on this part, so a failed write is repeated.
-        is_outdated = stored is not None and stored.ladder != self.registration.ladder
+        # Restarts and `yrnode keys` depend on these parts, so a failed write is repeated.
+        own = self.registration
+        is_outdated = stored is not None and (stored.ladder, stored.relay_keys) != (own.ladder, own.relay_keys)
         # If the answer to a write was lost, the key exists, but its `create_revision` is not known.
         if self.lease.is_alive and (not self.is_registered or self._create_revision < 0 or is_outdated):
             await self._update_key()

@@ -35,6 +35,7 @@ from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.etcd_versions import watch_versions
 from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
+from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import (
     list_handoff_peers,
@@ -63,7 +64,7 @@ from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.ranks.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
-from yrnode.node.revisions.revision_sync import RevisionSync
+from yrnode.node.revisions.revision_sync import RevisionSync, keeps_keys_in_etcd
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.node.routing import ended_peers, replica_watch
 from yrnode.node.routing.relay_link import RelayLink
@@ -182,6 +183,7 @@ def build_node(
     etcd_monitor = _start_cluster_monitors(node, finder)
     groups = _build_coordinator(node, version)
     revisions = _build_revision_sync(node, groups)
+    named_keys = _build_key_sync(node, groups.registrar)
 
     certificates = list_certificate_files(cluster, state.node_name)
     metrics = Metrics(state.node_name, version, lambda: state.create_snapshot(time.monotonic()), certificates)
@@ -221,6 +223,7 @@ def build_node(
         incidents=IncidentTracker(state, events),
         recorder=_start_recorder(node, groups.registrar),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, checks)),
+        named_keys=named_keys,
         errors=step_errors,
     )
     notifier = node.add_part(
@@ -336,6 +339,14 @@ def _build_revision_sync(node: _Node, groups: GroupCoordinator) -> RevisionSync:
     return node.add_part(
         RevisionSync(node.library, store, node.events, validator, lambda: groups.cluster_sync.connection)
     )
+
+
+def _build_key_sync(node: _Node, registrar: NodeRegistrar) -> KeySync:
+    def trusts_etcd() -> bool:
+        return keeps_keys_in_etcd(node.library.current.cluster)
+
+    publish = registrar.publish_relay_keys
+    return node.add_part(KeySync(node.store, node.keys, node.state, node.persisted_state, trusts_etcd, publish))
 
 
 def _publish_facts(registrar: NodeRegistrar, context: PreflightContext) -> None:

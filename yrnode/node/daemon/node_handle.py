@@ -28,6 +28,7 @@ from yrnode.node.notifications.notifier import Notifier
 from yrnode.node.operator import operator_requests
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
+from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
 from yrnode.node.operator.rollout import RollbackRequest, RolloutStep, request_rollback, request_rollout
 from yrnode.node.peer_traffic import PeerTraffic
@@ -45,6 +46,7 @@ from yrnode.telemetry.metrics import Metrics
 if TYPE_CHECKING:
     from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson, RecordedJson
     from yrnode.interface.etcd_recovery import EtcdRecoveryJson
+    from yrnode.interface.keys import AddedKeyJson, KeyListJson, KeyPlanJson, RevokedKeyJson
     from yrnode.interface.revisions import AppliedJson, ComparisonJson, RevisionJson, RolloutPlanJson
     from yrnode.interface.spares import ReplacementPlanJson
 
@@ -181,6 +183,21 @@ class NodeHandle:
         self._require_control()
         # It is completed also if the client disconnects.
         return await asyncio.shield(apply_revision(self.supervisor.revisions, request, requester))
+
+    async def add_key(self, request: AddKeyRequest, requester: Requester) -> AddedKeyJson | KeyPlanJson:
+        self._require_control()
+        return await asyncio.shield(self._key_commands.add_key(request, requester))
+
+    async def revoke_key(self, request: RevokeKeyRequest, requester: Requester) -> RevokedKeyJson:
+        self._require_control()
+        return await self._key_commands.revoke_key(request, requester)
+
+    async def list_keys(self, request: ListKeysRequest) -> KeyListJson:
+        return await self._key_commands.list_keys(request)
+
+    @property
+    def _key_commands(self) -> KeyCommands:
+        return KeyCommands(self.supervisor.named_keys, self.supervisor.revisions)
 
     async def request_rollout(self, step: RolloutStep, requester: Requester) -> RolloutPlanJson:
         """Plan one step of a rollout, and request it: see `rollout.request_rollout`."""

@@ -22,6 +22,7 @@ from yrnode.node.availability.recorder import AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
+from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.decisions import decide_actions
 from yrnode.node.incidents.good_starts import GoodStarts
 from yrnode.node.incidents.incident_tracker import IncidentTracker
@@ -69,6 +70,7 @@ class Supervisor:
     starts: StartTracker
     good_starts: GoodStarts
     engines: EngineMonitors
+    named_keys: KeySync
     errors: StepErrors
 
     detached: bool = field(default=False, init=False)
@@ -150,6 +152,8 @@ class Supervisor:
             self.groups.retry_save(now)
         with catch("synchronization of revisions"):
             self.revisions.follow_cluster(snapshot)
+        with catch("named keys"):
+            self.named_keys.follow_cluster()
         with catch("warnings"):
             self.groups.warnings.emit_changes(snapshot)
         with catch("routing"):

@@ -24,17 +24,19 @@ from yrnode.model.event import CONFIG, EventType
 from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
+from yrnode.model.named_key import NamedKeys
 from yrnode.model.redaction import find_secret_values
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import RELAY_READING, CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK, shorten_names
+from yrnode.node.operator.api_keys import evaluate_scripts, keep_closed, list_key_warnings
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
-from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
+from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem, keeps_keys_in_etcd
 from yrnode.policy.components.etcd_nodes import STOP_ADVICE
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
@@ -74,10 +76,10 @@ class ApplyRequest:
 
 
 async def apply_revision(
-    sync: RevisionSync, request: ApplyRequest, requester: Requester
+    sync: RevisionSync, request: ApplyRequest, requester: Requester, *, adds_key: bool = False
 ) -> ComparisonJson | AppliedJson:
     """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
-    nothing was changed."""
+    nothing was changed. `adds_key`: the cluster is about to get a named key."""
     state = sync.node_state
     earlier = await find_revision(sync, request.number) if request.number else None
     if earlier:
@@ -92,6 +94,7 @@ async def apply_revision(
         number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
         revision = replace(revision, is_secured=current.revision.is_secured)
+        revision = replace(revision, generated_key=current.revision.generated_key)
         known = await list_revisions(sync)
         renderer = sync.library.renderer
         sources = [earlier] if earlier else [*known, current.revision]
@@ -102,6 +105,13 @@ async def apply_revision(
             # No edit of a text that etcd must not have could set `router.guard`, so its entry stays open.
             revision = replace(revision, reading=RELAY_READING, guards_entry=revision.guards_entry and with_text)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        new = await asyncio.to_thread(evaluate_scripts, renderer, new, current)
+        named_keys = state.named_keys or NamedKeys()
+        if adds_key or named_keys.by_hash or revision.generated_key:
+            new = await asyncio.to_thread(
+                keep_closed, new, current, named_keys, request.file, is_rollback=bool(earlier)
+            )
+        with_text = with_text and (keeps_keys_in_etcd(new.cluster) or not new.revision.generated_key)
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
         if has_other_values:
             _reject_mixed_versions(snapshot, new.cluster)
@@ -122,6 +132,8 @@ async def apply_revision(
         await reject_unsafe_members(current.cluster, new.cluster, request.file, snapshot)
         warnings += await list_version_warnings(current.cluster, new.cluster)
         warnings += list_mount_warnings(snapshot)
+        if is_changed:
+            warnings += await asyncio.to_thread(list, list_key_warnings(renderer, new, current, known))
         answer: ComparisonJson = {
             "file": request.file,
             "changed": is_changed,
@@ -176,9 +188,9 @@ def _is_as_exposed(new: LoadedRevision, current: LoadedRevision, problem: str) -
     return is_same and secrets <= known and not find_secret_comment(new.revision.text)
 
 
-def _get_meaning(revision: Revision) -> tuple[str, str, bool]:
+def _get_meaning(revision: Revision) -> tuple[str, str, bool, str]:
     """Return all that determines the values of a revision's text."""
-    return revision.text, revision.reading, revision.guards_entry
+    return revision.text, revision.reading, revision.guards_entry, revision.generated_key
 
 
 def _find_older_revision(known: Sequence[Revision], current: Revision, text: str) -> int | None:

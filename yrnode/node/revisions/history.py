@@ -14,6 +14,7 @@ from yrnode.interface.doc import Doc
 from yrnode.model.errors import UsageError
 from yrnode.model.limits import Count
 from yrnode.model.revision import Revision, name_revision
+from yrnode.node.revisions.file_keys import compare_keys
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.programs.known_secrets import create_redactor
 from yrnode.store.errors import StoreError
@@ -61,11 +62,14 @@ async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> lis
 
     A replaced one precedes none. Those that the request names also have their text.
     """
-    revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or await list_revisions(sync)
-    return await asyncio.to_thread(lambda: list(_describe(sync, revisions, with_text=bool(request.numbers))))
+    known = await list_revisions(sync)
+    revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or known
+    return await asyncio.to_thread(list, _describe(sync, revisions, known, with_text=bool(request.numbers)))
 
 
-def _describe(sync: RevisionSync, revisions: Sequence[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
+def _describe(
+    sync: RevisionSync, revisions: Sequence[Revision], known: Sequence[Revision], *, with_text: bool
+) -> Iterator[RevisionJson]:
     previous = None
     valid = {revision.number: revision.id for revision in revisions}
     renderer = sync.library.renderer
@@ -86,7 +90,13 @@ def _describe(sync: RevisionSync, revisions: Sequence[Revision], *, with_text: b
             "changes": [format_config_change(change) for change in diff_clusters(previous, cluster)]
             if previous and cluster
             else None,
+            "api_keys": [],
         }
+        if previous and cluster:
+            earlier = [each for each in known if each.number < revision.number]
+            described["api_keys"] = list(
+                compare_keys(renderer, previous, cluster, earlier, sync.library.loaded.values())
+            )
         if with_text:
             described["text"] = redact_yaml(redact_yaml(revision.text, redact_own), sync.node_state.redact)
             described["warnings"] = [sync.node_state.redact(redact_own(line)) for line in warnings]

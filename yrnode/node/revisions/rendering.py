@@ -22,15 +22,15 @@ from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.replacement import Replacement, Replacements
 from yrnode.model.revision import Revision, name_revision
+from yrnode.model.rollout_target import GENERATED_KEY_SETTING
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.base.spec.host_values import evaluate_sources
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
-from yrnode.programs.specs import build_specs, collect_client_keys
+from yrnode.programs.specs import build_specs, collect_client_keys, evaluate_engine_env
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ class Renderer:
     def parse_placed(self, revision: Revision, name: str) -> Cluster:
         """Return its values with the replacements of nodes and the seeds. `name`: for messages. Raises UsageError."""
         placed = apply_replacements(self.parse_text(revision, name), revision, self.replacements)
-        return assign_hash_seeds(placed, revision.hash_seeds)
+        return assign_hash_seeds(placed, revision.hash_seeds).with_generated_key(revision.generated_key)
 
     def parse_revision(self, revision: Revision) -> Cluster:
         """Return the cluster of a revision, as this node runs it. Raises UsageError."""
@@ -130,7 +130,7 @@ class Renderer:
         if errors := find_world_writable_files(*cluster.env_scripts):
             return LoadedRevision(revision, cluster, env, errors[0])
         try:
-            return LoadedRevision(revision, cluster, evaluate_sources(cluster.env_from, cluster.bin.vllm, env))
+            return LoadedRevision(revision, cluster, evaluate_engine_env(cluster, cluster.env_from, env))
         except UsageError as e:
             return LoadedRevision(revision, cluster, env, e.lines[0])
 
@@ -208,6 +208,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         has_bare_router=bool(cluster.router and cluster.router.is_bare),
         has_bare_proxy=has_bare_proxy(cluster),
         shares_prefix_cache=cluster.share_prefix_cache,
+        closed_targets=frozenset(name for name, own in old.by_target.items() if GENERATED_KEY_SETTING in own.values),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         is_secured=cluster.is_secured,
         error=loaded.error,

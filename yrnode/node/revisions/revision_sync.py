@@ -266,12 +266,22 @@ class RevisionSync:
                 self._seen_in_etcd[revision_id] = connection
 
     def _may_store(self, loaded: LoadedRevision) -> bool:
+        if loaded.revision.generated_key and not keeps_keys_in_etcd(self.library.current.cluster):
+            return False
         return not find_storage_problem(loaded.revision, loaded.cluster, self.library.current.cluster)
 
     async def close(self) -> None:
         await background.cancel_tasks(self._task)
         await self.validator.close()
         self.library.save_state()
+
+
+def keeps_keys_in_etcd(cluster: Cluster) -> bool:
+    """Whether etcd gets the generated API key, and is a source of named keys.
+
+    A single node needs neither, and every user of its host can use an etcd without certificates.
+    """
+    return cluster.etcd.is_protected or bool(cluster.etcd.external) or not cluster.has_one_node
 
 
 def find_storage_problem(revision: Revision, cluster: Cluster, current: Cluster) -> str:

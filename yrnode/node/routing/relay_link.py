@@ -11,6 +11,7 @@ from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
+from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import RelayUsage, sum_relay_counts
 from yrnode.node.problems import report_problems
@@ -20,7 +21,14 @@ from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
 from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
-from yrnode.relay.protocol.messages import AccessLogSettings, RelayClusterState, RelayLimit, RelayReport
+from yrnode.relay.protocol.messages import (
+    AccessLogSettings,
+    NamedKeyEntry,
+    RelayClusterState,
+    RelayLimit,
+    RelayReport,
+    RelayRoutes,
+)
 from yrnode.relay.protocol.request_record import RequestRecord
 from yrnode.relay.protocol.sample import RecordSample
 from yrnode.relay.protocol.saturation import OVERLOAD_LASTS_S
@@ -57,10 +65,26 @@ class RelayLink:
         self._record_router_key(is_outdated=rules is not None and rules["has_outdated_router"])
         return {
             **build_relay_state(snapshot),
+            **self._build_key_update(),
             **build_routes(self.get_cluster(), snapshot.relay_backends),
             "access": rules,
             "access_log": build_log_settings(self.get_cluster(), snapshot),
         }
+
+    def _build_key_update(self) -> RelayRoutes:
+        """Return the named keys only while a process reports others, because there may be thousands."""
+        keys = self.state.named_keys
+        if keys is None or all(report.get("keys_digest", keys.digest) == keys.digest for report in self._reports):
+            return {}
+        by_hash = {each: NamedKeyEntry(name=key.name, models=list(key.models)) for each, key in keys.valid.items()}
+        return {"named_keys": {"by_hash": by_hash, "digest": keys.digest, "sent_at": time.monotonic()}}
+
+    def _record_key_digest(self, reports: Sequence[RelayReport]) -> None:
+        digests = {report.get("keys_digest", OUTDATED_RELAY) for report in reports}
+        digest = digests.pop() if len(digests) == 1 else ""
+        if digest != self.state.relay_keys:
+            self.state.relay_keys = digest
+            self.state.wake.set()
 
     def record_delivery(self, delivered: RelayClusterState | None) -> None:
         """Record the ranks that all processes have received. `delivered` is None after the end of the relay."""
@@ -93,6 +117,7 @@ class RelayLink:
         with state.catch("request records"):
             self._record_requests(reports)
         reports = self._reports = _select_latest(reports, self._reports)
+        self._record_key_digest(reports)
         if not reports:
             self._late_until = 0.0
             self._record_router_key(is_outdated=False)

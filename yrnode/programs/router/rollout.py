@@ -17,7 +17,7 @@ from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import RELAY_DIGEST, name_process_digest
-from yrnode.model.rollout_target import HANDOFF_SETTING, RolloutTarget, StatePlace
+from yrnode.model.rollout_target import GENERATED_KEY_SETTING, HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 
 _ROUTED = ("router.groups", "router.prefill", "router.decode", "models behind the router")
@@ -111,6 +111,7 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
         "models behind the router": sorted({str(g.args.get("served-model-name", g.model)) for g in groups.values()}),
         "prefill and decode behind the router": bool(router.prefill),
         "router.api-key": sorted(keys),
+        **({GENERATED_KEY_SETTING: True} if cluster.generated_key else {}),
     }
 
 

@@ -8,10 +8,11 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import CircuitBreaker
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.peers import find_peer
+from yrnode.config.served_models import collect_api_keys
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
-from yrnode.model.rollout_target import HANDOFF_SETTING, RolloutTarget, StatePlace
+from yrnode.model.rollout_target import GENERATED_KEY_SETTING, HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 from yrnode.programs.vllm.spec.block_format import compute_block_format
@@ -54,6 +55,8 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     if layout.hands_off(cluster, name):
         # Ranks that have started for another router may lack the hook, and have not proved it.
         settings[HANDOFF_SETTING] = True
+    if cluster.generated_key and not any(collect_api_keys(cluster, group)):
+        settings[GENERATED_KEY_SETTING] = True
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
     breaker = cluster.datasystem.breaker

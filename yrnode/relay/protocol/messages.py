@@ -125,8 +125,8 @@ class NamedKeysUpdate(TypedDict):
 
     by_hash: dict[str, NamedKeyEntry]
     digest: str
-    changed_at: float
-    """When the daemon's keys last changed, on the host's monotonic clock."""
+    sent_at: float
+    """The time on the host's monotonic clock."""
 
 
 class CorsRules(TypedDict):

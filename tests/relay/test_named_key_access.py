@@ -17,7 +17,7 @@ A, B = (NAMED_KEY_PREFIX + letter * 48 for letter in "ab")
 def create_update(keys):
     """`keys`: the models of each key."""
     by_hash = {hash_key(key): {"name": f"team-{key[-1]}", "models": models} for key, models in keys.items()}
-    return {"by_hash": by_hash, "digest": f"of {len(keys)}", "changed_at": time.monotonic()}
+    return {"by_hash": by_hash, "digest": f"of {len(keys)}", "sent_at": time.monotonic()}
 
 
 async def send_keys(relay, keys):
@@ -71,6 +71,12 @@ async def test_a_limited_key_uses_and_sees_only_its_models(entry):  # noqa: F811
     assert [await list_models(entry.relay, key) for key in (A, B)] == [["adapter"], ["n"]]
     await entry.publish({"blue": group("old")})
     assert await list_models(entry.relay, B) == []
+
+
+async def test_a_named_key_is_recorded_also_with_the_mark_of_a_test(entry):  # noqa: F811
+    await send_keys(entry.relay, {A: []})
+    assert await entry.send(f"{CHAT}?probe=yrnode", bearer(A)) == 200
+    assert [record.key_name for record in await entry.relay.wait_for_records(1)] == ["team-a"]
 
 
 async def test_only_a_named_key_waits_until_a_new_relay_has_received_them():

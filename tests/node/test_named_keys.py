@@ -1,0 +1,185 @@
+"""Named keys on real daemons, relays and etcd."""
+
+import contextlib
+import json
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.interface.described_json import list_violations
+from tests.interface.real_answers import SocketConnection
+from tests.relay.test_guarded_node import COMPLETION, post, wait_until_serving, write_key
+from tests.support.cluster import cluster
+from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
+from tests.support.etcd_restore import copy_store, put_back
+from tests.support.node import read_existing
+from tests.support.revisions import apply_changes, read_file, run_command
+from tests.support.routed_node import running, split, two_replicas
+from tests.support.steady_client import SteadyClient
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+def two_relays(**changes):
+    first = free_everywhere(2, 8)
+    groups = {"blue": fake_group({"n0": 1}, first + 6), "green": fake_group({"n1": 1}, first + 7)}
+    router = {"kind": "relay", "nodes": ["n0", "n1"], "port": first + 4, "groups": list(groups)}
+    return cluster_file(2, first=first, groups=groups, router=router | {"relay": {"processes": 2}}).changed(changes)
+
+
+def run_keys(node, *words, code=0):
+    result = node.cli("keys", *words, "-o", "json")
+    assert result.returncode == code, result.stderr + node.tail()
+    answer = json.loads(result.stdout)
+    assert not list_violations("error" if "error" in answer else f"keys {words[0]}", [answer])
+    return answer
+
+
+def send(nodes, key, at=(0, 1)):
+    """Return the statuses of both relays. Each request has a new connection, so all processes get some."""
+    port = read_file(nodes["n0"])["router"]["port"]
+    return {post(f"http://{address(i)}:{port}", *COMPLETION, key) for i in at for _ in range(4)}
+
+
+def request(node, route, **body):
+    with contextlib.closing(SocketConnection(node.dir / node.name / "run/yrnode.sock")) as connection:
+        connection.request("POST", f"/control/{route}", json.dumps(body))
+        return json.load(connection.getresponse())
+
+
+def wait_for_keys(nodes):
+    """Wait until both daemons have etcd, and both relays have their keys."""
+
+    def are_confirmed():
+        with contextlib.suppress(OSError):
+            answers = [request(node, "list-keys") for node in nodes.nodes.values()]
+            return not any(answer["unconfirmed"] or answer["warnings"] for answer in answers)
+
+    nodes.wait("confirmed keys", are_confirmed)
+
+
+def test_the_first_key_closes_the_cluster_and_nothing_opens_it_again():
+    with cluster(two_relays(), 2, ready=True) as nodes:
+        node = nodes["n1"]
+        wait_until_serving(node)
+        pids = nodes.pids()
+        asked = node.cli("keys", "add", "team-a")
+        assert (asked.returncode, asked.stdout) == (2, "")
+        assert "needs a rollout of blue" in asked.stderr
+        assert node.status()["config"]["revision"] == 1
+
+        added = run_keys(node, "add", "team-a", "--yes")
+        key = added["key"]
+        assert (added["needs_rollout"], added["confirmed"]) == (True, ["n0", "n1"])
+        assert (send(nodes, key), send(nodes, ""), nodes.pids()) == ({200}, {200}, pids)
+        file = read_file(node)
+        with SteadyClient(f"http://{address(0)}:{file['router']['port']}", period_s=0.3, key=key) as client:
+            run_command(node, "rollout", "--traffic-check=off")
+        client.assert_nothing_lost()
+        nodes.wait("a closed endpoint", lambda: send(nodes, "") == {401})
+        rank = f"http://{address(0)}:{file['groups']['blue']['port']}"
+        assert post(rank, *COMPLETION) == 401
+        assert node.cli("verify").returncode == 0
+
+        pids = nodes.pids()
+        assert run_keys(nodes["n0"], "revoke", "TEAM-A")["confirmed"] == ["n0", "n1"]
+        assert (send(nodes, key), send(nodes, "")) == ({401}, {401})
+        run_command(node, "apply", "--revision", "1", "--rollout")
+        again = run_keys(node, "add", "team-a")["key"]
+        assert [send(nodes, each) for each in (again, key, "")] == [{200}, {401}, {401}]
+        assert nodes.pids() == pids
+        assert "named keys" in apply_changes(node, {"router.guard": False}, code=2)
+        texts = read_existing(path for path in nodes.dir.rglob("*") if path.is_file())
+        assert [path for path, text in texts.items() if key in text or again in text] == []
+
+
+def test_a_revoked_key_among_a_thousand_stays_revoked(tmp_path):
+    with cluster(two_relays(**write_key(tmp_path, "file-key")), 2, ready=True) as nodes:
+        first, second = nodes["n0"], nodes["n1"]
+        wait_until_serving(second)
+        with ThreadPoolExecutor(16) as pool:
+            added = list(pool.map(lambda i: request((first, second)[i % 2], "add-key", name=f"k{i}"), range(1000)))
+            twins = list(pool.map(lambda node: request(node, "add-key", name="twin"), [first, second] * 3))
+        assert [answer for answer in added if "key" not in answer] == []
+        keys = [answer["key"] for answer in added]
+        assert sum("key" in answer for answer in twins) == 1
+        copy_store(first, tmp_path / "etcd.db")
+        for number in range(5):
+            for route, name, expected in (("add-key", f"new{number}", 200), ("revoke-key", f"k{number}", 401)):
+                began_at = time.monotonic()
+                answer = request(second, route, name=name)
+                print(f"{route} is confirmed after {time.monotonic() - began_at:.2f} s")
+                assert answer["confirmed"] == ["n0", "n1"]
+                assert send(nodes, answer.get("key", keys[number])) == {expected}
+
+        def check_keys():
+            nodes.wait_ready()
+            wait_for_keys(nodes)
+            assert [send(nodes, key) for key in (keys[0], keys[999], "file-key")] == [{401}, {200}, {200}]
+            assert len(request(first, "list-keys")["keys"]) == 1001
+
+        for node in (first, second):
+            node.kill_everything()
+        nodes.start()
+        check_keys()
+        put_back(first, tmp_path / "etcd.db")
+        check_keys()
+
+        # Only the disk of the second node is left.
+        first.kill_everything()
+        shutil.rmtree(first.home / "etcd")
+        (first.home / "named-keys.json").unlink()
+        first.start()
+        check_keys()
+
+
+def test_the_command_says_what_it_could_not_reach(tmp_path):
+    with cluster(two_relays(**write_key(tmp_path, "file-key")), 2, ready=True) as nodes:
+        first, second = nodes["n0"], nodes["n1"]
+        wait_until_serving(second)
+        a, b, kept = (run_keys(first, "add", name)["key"] for name in ("a", "b", "团队"))
+        second.kill()
+        assert list(run_keys(first, "revoke", "a", code=1)["unconfirmed"]) == ["n1"]
+        assert (send(nodes, a, [0]), send(nodes, a, [1])) == ({401}, {200})
+        second.start()
+        wait_for_keys(nodes)
+        assert (run_keys(first, "revoke", "a")["was_revoked"], send(nodes, a)) == (True, {401})
+
+        run_command(first, "stop", "etcd")
+        second.wait("the outage", lambda: request(second, "list-keys")["warnings"])
+        assert "nothing was changed" in run_keys(second, "add", "c", code=1)["error"]
+        revoked = run_keys(second, "revoke", "b", code=1)
+        assert (revoked["in_etcd"], revoked["confirmed"], list(revoked["unconfirmed"])) == (False, ["n1"], ["n0"])
+        assert (send(nodes, b, [0]), send(nodes, b, [1])) == ({200}, {401})
+        second.kill()
+        second.start()
+        relay = second.wait("the relay", lambda: second.pids().get("router"))
+        run_command(second, "restart", "router")
+        second.wait("a new relay", lambda: second.pids().get("router") not in (None, relay))
+        second.wait("its start", lambda: second.component("router")["state"] == "ready")
+        assert (send(nodes, b, [1]), send(nodes, kept, [1])) == ({401}, {200})
+        run_command(first, "start", "etcd")
+        nodes.wait("the revocation", lambda: send(nodes, b) == {401})
+
+
+@pytest.mark.parametrize(
+    "create_file",
+    [
+        two_replicas,
+        split,
+        lambda: split(kind="relay").changed({"groups.p.args.api-key": "of-p", "groups.d.args.api-key": "of-d"}),
+        pytest.param(lambda: two_replicas(kind="vllm-router"), marks=pytest.mark.release),
+    ],
+    ids=["proxy", "stages behind the proxy", "stages with two keys", "vllm-router"],
+)
+def test_a_named_key_works_with_each_router(create_file):
+    with running(create_file()) as node:
+        wait_until_serving(node)
+        key = run_keys(node, "add", "team-a", "--model", "demo", "--yes")["key"]
+        assert post(node.router, *COMPLETION, key) == 200
+        run_command(node, "rollout", "--traffic-check=off")
+        wait_until_serving(node)
+        assert [post(node.router, *COMPLETION, each) for each in (key, "")] == [200, 401]
+        assert [each["name"] for each in run_keys(node, "list")["keys"]] == ["team-a"]

@@ -1,0 +1,125 @@
+"""Merge this node's named keys with those in etcd, save them, and write back what etcd lacks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from yrnode.model.cluster import ClusterState
+from yrnode.model.lifecycle import WITH_PROCESS
+from yrnode.model.named_key import NamedKey, NamedKeys, select_news
+from yrnode.node import background
+from yrnode.node.persisted_state import PersistedState
+from yrnode.node.state import NodeState
+from yrnode.store import codec
+from yrnode.store.errors import StoreError
+from yrnode.store.etcd import Store
+from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import Put, not_put_since
+from yrnode.util.timing import wait_for_event
+
+MAX_PUTS = 100
+"""etcd accepts 128 operations in a transaction."""
+RETRY_S = 1.0
+
+
+@dataclass
+class KeySync:
+    """The only writer of `NodeState.named_keys`. `publish`: tells the other nodes which keys the relay has."""
+
+    store: Store
+    keys: ClusterKeys
+    node_state: NodeState
+    persisted_state: PersistedState
+    trusts_etcd: Callable[[], bool]
+    publish: Callable[[str], None]
+
+    def __post_init__(self) -> None:
+        self.node_state.named_keys = self._saved = self.persisted_state.load_named_keys()
+        self._merged: object = None
+        self.adding = asyncio.Lock()
+        """Held while a new key is written, so that those of this node take turns."""
+        self._saving = asyncio.Lock()
+        # Two tasks, so that a disk that does not answer does not delay a revocation on the other nodes.
+        jobs = {"save named keys": self._try_to_save, "write named keys": self._write_back}
+        self._wakes = {name: asyncio.Event() for name in jobs}
+        self._tasks = [background.start_task(name, partial(_repeat, jobs[name], self._wakes[name])) for name in jobs]
+
+    @property
+    def known(self) -> NamedKeys:
+        return self.node_state.named_keys or NamedKeys()
+
+    def follow_cluster(self) -> None:
+        """Take over the changes in etcd. Each reconcile calls this, and it compares the keys only after a change."""
+        state = self.node_state
+        stored = state.cluster.named_keys
+        if stored is not self._merged and (stored or state.cluster_synced):
+            self._merged = stored
+            self.merge(stored if self.trusts_etcd() else {})
+        self.publish(self.describe_relay())
+
+    def merge(self, keys: Mapping[str, NamedKey]) -> None:
+        """Add these keys and revocations. The relay, the disk and etcd get them in the background."""
+        self.node_state.named_keys = self.known.merge(keys)
+        for wake in self._wakes.values():
+            wake.set()
+
+    def describe_relay(self) -> str:
+        """Return the digest of the keys that this node's relay accepts, or will accept once it runs."""
+        state = self.node_state
+        relay = next((view for view in state.components.values() if view.spec.is_relay), None)
+        if relay is None:
+            return ""
+        return state.relay_keys if relay.state in WITH_PROCESS else self.known.digest
+
+    def select_unwritten(self) -> dict[str, NamedKey]:
+        """Select the keys and revocations that etcd lacks."""
+        cluster = self.node_state.cluster
+        news = select_news(self.known.by_hash, cluster.named_keys).items()
+        return {each: key for each, key in news if self.keys.named_keys + each not in cluster.newer_values}
+
+    async def write(self, keys: Mapping[str, NamedKey], seen: ClusterState) -> bool:
+        """Write the records, unless another one was written since `seen`. Raises StoreError."""
+        prefix = self.keys.named_keys
+        puts = [Put(prefix + key_hash, codec.encode(key)) for key_hash, key in keys.items()]
+        return (await self.store.txn([not_put_since(prefix, seen.store_version)], puts)).succeeded
+
+    async def save(self) -> None:
+        """Save the keys unless they are saved. Raises OSError."""
+        async with self._saving:
+            known = self.known
+            if known is not self._saved and known.by_hash:
+                await asyncio.to_thread(self.persisted_state.write_named_keys, known)
+                self._saved = known
+
+    async def _try_to_save(self) -> bool:
+        """Return whether the keys are saved. `SavedFile` reports a failure."""
+        with contextlib.suppress(OSError):
+            await self.save()
+            return True
+        return False
+
+    async def _write_back(self) -> bool:
+        """Write a part of what etcd lacks, revocations first. Return whether it lacked nothing."""
+        state = self.node_state
+        unwritten = sorted(self.select_unwritten().items(), key=lambda item: not item[1].is_revoked)
+        if unwritten and state.cluster_synced:
+            with contextlib.suppress(StoreError), state.rejected_writes.observe("the named keys"):
+                await self.write(dict(unwritten[:MAX_PUTS]), state.cluster)
+        return not unwritten
+
+    async def close(self) -> None:
+        await background.cancel_tasks(*self._tasks)
+
+
+async def _repeat(job: Callable[[], Awaitable[bool]], wake: asyncio.Event) -> None:
+    """Run the job after each change, and again until it returns that nothing is left to do."""
+    while True:
+        wake.clear()
+        if await job():
+            await wake.wait()
+        else:
+            await wait_for_event(wake, RETRY_S)

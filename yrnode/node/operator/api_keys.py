@@ -1,0 +1,93 @@
+"""What a new revision does to the API keys. The calls block: they run scripts and read vLLM's config files."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.relay import ADD_RELAY
+from yrnode.config.routed_groups import list_answering_groups
+from yrnode.config.router import CLOSING
+from yrnode.model.errors import UsageError
+from yrnode.model.named_key import NamedKeys
+from yrnode.model.revision import Revision
+from yrnode.model.text import WARNING_MARK, shorten_names
+from yrnode.node.revisions.file_keys import compare_keys
+from yrnode.node.revisions.rendering import LoadedRevision, Renderer
+from yrnode.node.revisions.revision_sync import keeps_keys_in_etcd
+from yrnode.programs.specs import collect_client_keys
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
+
+
+def explain_open_router(cluster: Cluster) -> str:
+    """Return why no relay would check a named key, with the cure, or an empty string."""
+    router = cluster.router
+    if router is None:
+        return "the cluster has no router; add one with kind: relay to the cluster file, and apply it"
+    # Delete in 0.8.0.
+    if router.is_bare:
+        return "the router has no relay; run: yrnode apply --add-relay --rollout"
+    if router.relay is None:
+        return f"the router has no relay; {ADD_RELAY}, then run: yrnode apply --rollout"
+    return f"the relay checks no API key; {CLOSING}" if router.is_open else ""
+
+
+def evaluate_scripts(renderer: Renderer, new: LoadedRevision, current: LoadedRevision) -> LoadedRevision:
+    """Return the new revision with its environment. Scripts run only if they differ from the current ones."""
+    scripts = [(each.cluster.env_from, each.revision.scripts_changed_in) for each in (new, current)]
+    if scripts[0] == scripts[1]:
+        return replace(new, engine_env=current.engine_env, error=current.error)
+    return renderer.load_revision(new.revision, new.cluster)
+
+
+def list_open_groups(loaded: LoadedRevision) -> list[str]:
+    """List the groups behind the router that need no API key."""
+    keys = collect_client_keys(loaded.cluster, loaded.engine_env)
+    return [name for name in list_answering_groups(loaded.cluster) if not keys[name]]
+
+
+def keep_closed(
+    new: LoadedRevision, current: LoadedRevision, keys: NamedKeys, file: str, *, is_rollback: bool
+) -> LoadedRevision:
+    """Return the revision of a cluster with named keys, with a generated key if it needs one. Raises UsageError.
+
+    Only an edit of the file can open such a cluster, and the whole endpoint only while no key is valid.
+    """
+    router = new.cluster.router
+    if router is None:
+        return new
+    if router.is_open:
+        if is_rollback or keys.valid:
+            advice = "apply a file with a relay and router.guard: true" + ("" if is_rollback else ", or revoke them")
+            raise UsageError(f"{file}: its endpoint checks no API key, and the cluster has named keys; {advice}")
+        return new
+    was_open = list_open_groups(current)
+    unclosed = _list_unclosed_groups(new)
+    if is_rollback and (opened := [name for name in unclosed if name not in was_open]):
+        raise UsageError(f"{file}: it opens {shorten_names(opened)} to every client; to do that, apply a file")
+    closable = set(list_open_groups(new)) - set(unclosed)
+    has_key = len(list_open_groups(new)) < len(list_answering_groups(new.cluster))
+    # A model that is open beside one with a key may have clients without a key.
+    if new.revision.generated_key or not (closable - set(was_open) if has_key else closable):
+        return new
+    key = secrets.token_hex(24)
+    revision = replace(new.revision, generated_key=key)
+    return replace(new, revision=revision, cluster=new.cluster.with_generated_key(key))
+
+
+def _list_unclosed_groups(loaded: LoadedRevision) -> list[str]:
+    """List the groups that stay open with a generated key, because they unset its variable."""
+    return list_open_groups(replace(loaded, engine_env={**loaded.engine_env, API_KEY_VARIABLE: "any"}))
+
+
+def list_key_warnings(
+    renderer: Renderer, new: LoadedRevision, current: LoadedRevision, known: Sequence[Revision]
+) -> Iterator[str]:
+    """Yield the lines of a plan about API keys. `known`: the earlier revisions, oldest first."""
+    if new.revision.generated_key != current.revision.generated_key:
+        yield "the ranks without an API key get a generated one, which closes their ports with their rollout"
+        if keeps_keys_in_etcd(new.cluster) and not new.cluster.etcd.is_protected:
+            yield f"{WARNING_MARK}every client of this etcd can read that key; give etcd certificates"
+    yield from compare_keys(renderer, current.cluster, new.cluster, known, (current, new))

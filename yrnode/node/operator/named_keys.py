@@ -1,0 +1,326 @@
+"""Add, revoke and list named keys, and find out which relays have the result."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated
+
+from yrnode import __version__
+from yrnode.config.routed_groups import list_answering_groups
+from yrnode.config.served_models import list_request_names
+from yrnode.interface.doc import Doc
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.event import CONFIG, EventType
+from yrnode.model.identity import Requester
+from yrnode.model.layout import RELAY, ROUTER
+from yrnode.model.limits import Name
+from yrnode.model.named_key import (
+    MAX_NAME_LENGTH,
+    MAX_VALID_KEYS,
+    OUTDATED_RELAY,
+    NamedKey,
+    normalize_name,
+    select_news,
+    validate_name,
+)
+from yrnode.model.revision import name_revision
+from yrnode.model.rollout_target import GENERATED_KEY_SETTING
+from yrnode.model.text import WARNING_MARK, shorten_names
+from yrnode.node.coordination.key_sync import KeySync
+from yrnode.node.operator.api_keys import explain_open_router, list_open_groups
+from yrnode.node.operator.apply import ApplyRequest, apply_revision
+from yrnode.node.revisions.file_keys import collect_file_keys
+from yrnode.node.revisions.revision_sync import RevisionSync
+from yrnode.policy.revisions.current import find_change_blocker
+from yrnode.programs.router.preflight_entry import may_have_client_key
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
+from yrnode.relay.protocol.client_key import FILE_KEY_PREFIX, NAMED_KEY_PREFIX, hash_key
+from yrnode.relay.protocol.messages import ANY_MODEL
+from yrnode.store.errors import StoreError, StoreUnavailable
+
+if TYPE_CHECKING:
+    from yrnode.interface.keys import (
+        AddedKeyJson,
+        KeyChangeJson,
+        KeyListJson,
+        KeyPlanJson,
+        NamedKeyJson,
+        RevokedKeyJson,
+    )
+
+CONFIRM_TIMEOUT_S = 5.0
+WRITE_TIMEOUT_S = 30.0
+"""How long an `add` competes with others for its turn in etcd."""
+POLL_S = 0.05
+MAX_MODELS = 32
+
+
+@dataclass(frozen=True)
+class AddKeyRequest:
+    name: Annotated[str, Doc("the name of the new key")]
+    models: Annotated[tuple[Name, ...], Doc("the models to which the key is limited")] = ()
+    may_close: Annotated[bool, Doc("give ranks without a key a generated one; else only return that plan")] = False
+
+
+@dataclass(frozen=True)
+class RevokeKeyRequest:
+    name: Annotated[str, Doc("the name of the key")]
+
+
+@dataclass(frozen=True)
+class ListKeysRequest:
+    with_revoked: Annotated[bool, Doc("also list the revoked keys")] = False
+
+
+@dataclass(frozen=True)
+class KeyCommands:
+    """The requests of `yrnode keys`. UsageError and RequestRejected mean that no key was changed."""
+
+    sync: KeySync
+    revisions: RevisionSync
+
+    async def add_key(self, request: AddKeyRequest, requester: Requester) -> AddedKeyJson | KeyPlanJson:
+        """Add a key. For a cluster without any, return only the plan, unless the request may close it."""
+        name = normalize_name(request.name)
+        models = tuple(dict.fromkeys(request.models))
+        validate_name(name)
+        self._require_relays()
+        self._require_models(models)
+        self._require_free_name(name)
+        if await asyncio.to_thread(self._has_no_key):
+            plan = await self._close_cluster(requester, dry_run=not request.may_close)
+            if not request.may_close:
+                return {"needs_rollout": True, "plan": plan}
+        key = NAMED_KEY_PREFIX + secrets.token_hex(24)
+        async with self.sync.adding:
+            await self._store_key(hash_key(key), NamedKey(name, models, self._name_user(requester), time.time()))
+        self._emit(EventType.OPERATOR_ADD_KEY, name, requester)
+        change = await self._confirm_change(name, [hash_key(key)])
+        needs_rollout = bool(await asyncio.to_thread(self._list_closing_groups))
+        return {**change, "key": key, "models": list(models), "needs_rollout": needs_rollout}
+
+    async def revoke_key(self, request: RevokeKeyRequest, requester: Requester) -> RevokedKeyJson:
+        """Revoke all keys with the name. That works without etcd too, at first for this node's relay."""
+        name = normalize_name(request.name)
+        found = self._find_keys(name)
+        valid = {key_hash: key for key_hash, key in found.items() if not key.is_revoked}
+        name = next(iter((valid or found).values())).name
+        if valid:
+            user, now = self._name_user(requester), time.time()
+            self.sync.merge({each: replace(key, revoked_by=user, revoked_at=now) for each, key in valid.items()})
+            self._emit(EventType.OPERATOR_REVOKE_KEY, name, requester)
+        return {**await self._confirm_change(name, list(found)), "was_revoked": not valid}
+
+    async def list_keys(self, request: ListKeysRequest) -> KeyListJson:
+        known = self.sync.known
+        current = self.revisions.library.current
+        keys = (known.by_hash if request.with_revoked else known.valid).values()
+        file_keys = await asyncio.to_thread(collect_file_keys, current.cluster, current.engine_env)
+        warnings = await asyncio.to_thread(list, self._describe_open_groups()) if known.by_hash else []
+        if not self.sync.node_state.cluster_synced:
+            warnings.append("etcd is unreachable, so this node may lack the latest changes")
+        return {
+            "keys": [_describe_key(key) for key in sorted(keys, key=lambda key: (key.name.casefold(), key.added_at))],
+            "file_keys": [{"name": name, "groups": list(groups)} for name, groups in file_keys.items()],
+            "unconfirmed": self._find_unconfirmed({known.digest}) if known.by_hash else {},
+            "warnings": warnings,
+        }
+
+    # before a change
+
+    def _require_relays(self) -> None:
+        """Raise an error unless etcd can take a key, and every relay that is known to run would accept it."""
+        state = self.sync.node_state
+        library = self.revisions.library
+        if problem := explain_open_router(library.current.cluster):
+            raise UsageError(f"keys add: only a relay can check a named key, but {problem}")
+        if explain_open_router(library.get_running_cluster()):
+            raise UsageError("keys add: the router that runs checks no named key; first run: yrnode rollout router")
+        if error := library.current.error:
+            raise RequestRejected(f"keys add: it is unknown whether the ranks have an API key: {error}")
+        if blocker := find_change_blocker(state.create_snapshot(time.monotonic())):
+            raise RequestRejected(f"keys add: {blocker}")
+        # Delete in 0.8.0.
+        for node in self._list_relay_nodes():
+            found = state.cluster.nodes.get(node)
+            if found and (found.version != __version__ or found.relay_keys == OUTDATED_RELAY):
+                raise RequestRejected(f"keys add: no key was added, because on {node} {self._explain_relay(node)}")
+
+    def _require_models(self, models: Sequence[str]) -> None:
+        if len(models) > MAX_MODELS:
+            raise UsageError(f"keys add: a key can be limited to at most {MAX_MODELS} models")
+        cluster = self.revisions.library.current.cluster
+        groups = (cluster.groups[name] for name in list_answering_groups(cluster))
+        served = dict.fromkeys(name for group in groups for name in list_request_names(cluster, group))
+        listed = [name for name in served if name != ANY_MODEL]
+        for model in models:
+            if model in ("", ANY_MODEL) or not (model in served or ANY_MODEL in served):
+                raise UsageError(f"keys add: there is no model {model!r}; use one of: {', '.join(listed)}")
+
+    def _require_free_name(self, name: str) -> None:
+        known = self.sync.known
+        if taken := next((key.name for key in known.find(name).values() if not key.is_revoked), ""):
+            raise UsageError(f"keys add: {taken} exists; choose another name, or run: yrnode keys revoke {taken}")
+        if len(known.valid) >= MAX_VALID_KEYS:
+            raise UsageError(f"keys add: the cluster has its limit of {MAX_VALID_KEYS} valid keys; revoke one first")
+
+    def _has_no_key(self) -> bool:
+        current = self.revisions.library.current
+        return len(list_open_groups(current)) == len(list_answering_groups(current.cluster))
+
+    async def _close_cluster(self, requester: Requester, *, dry_run: bool) -> list[str]:
+        """Apply the current text again, with a generated key for the ranks. Return the plan."""
+        loaded = self.revisions.library.current
+        if await asyncio.to_thread(may_have_client_key, loaded.cluster, loaded.engine_env):
+            problem = "this host cannot read a config file of vLLM, which may have an API key"
+            raise UsageError(f"keys add: {problem}; copy it to this host and to those of the routers")
+        current = loaded.revision
+        request = ApplyRequest(current.text, name_revision(current.id), compared=current.id, dry_run=True)
+        compared = await apply_revision(self.revisions, request, requester, adds_key=True)
+        if not any(change["key"] == GENERATED_KEY_SETTING for change in compared["changes"]):
+            advice = f"remove {API_KEY_VARIABLE} from their unset and env in the cluster file, and apply it"
+            raise UsageError(f"keys add: the groups are open on purpose, so no key would be checked; {advice}")
+        if not dry_run:
+            await apply_revision(self.revisions, replace(request, dry_run=False), requester, adds_key=True)
+        effects = [f"{change['key']}: {change['effect']}" for change in compared["changes"]]
+        return [*effects, *(line for line in compared["warnings"] if line.startswith(WARNING_MARK))]
+
+    def _find_keys(self, name: str) -> dict[str, NamedKey]:
+        self.sync.follow_cluster()
+        if found := self.sync.known.find(name):
+            return found
+        if name.startswith(NAMED_KEY_PREFIX):
+            raise UsageError("keys revoke: this is a key, not its name; see: yrnode keys list")
+        if name.startswith(FILE_KEY_PREFIX):
+            raise UsageError("keys revoke: this key is in the cluster file; remove it there, and run yrnode apply")
+        if not self.sync.node_state.cluster_synced:
+            problem = f"this node has no key {name[:MAX_NAME_LENGTH]!r}, and etcd is unreachable"
+            raise RequestRejected(f"keys revoke: {problem}; nothing was changed")
+        raise UsageError(f"keys revoke: there is no key {name[:MAX_NAME_LENGTH]!r}; see: yrnode keys list")
+
+    # the change
+
+    async def _store_key(self, key_hash: str, key: NamedKey) -> None:
+        """Write a new key, unless another operator has taken its name first."""
+        deadline = time.monotonic() + WRITE_TIMEOUT_S
+        while time.monotonic() < deadline:
+            self.sync.follow_cluster()
+            self._require_free_name(key.name)
+            try:
+                is_written = await self.sync.write({key_hash: key}, self.sync.node_state.cluster)
+            except StoreUnavailable:
+                # etcd may have the key, and then it must not be one that nobody has seen.
+                is_written = True
+            except StoreError as e:
+                raise RequestRejected(f"keys add: no key was added, because etcd rejects it: {e}") from None
+            if is_written:
+                self.sync.merge({key_hash: key})
+                return
+            await asyncio.sleep(random.uniform(0, POLL_S))  # noqa: S311  spreads the nodes' attempts
+        raise RequestRejected("keys add: no key was added, because others keep changing the keys; retry")
+
+    def _name_user(self, requester: Requester) -> str:
+        return f"{requester.user} on {self.sync.node_state.node_name}"
+
+    def _emit(self, event: EventType, name: str, requester: Requester) -> None:
+        self.revisions.events.emit(CONFIG, event, Cause(Reason.OPERATOR, f"{name}, by {requester.identity}"))
+
+    # after a change
+
+    async def _confirm_change(self, name: str, hashes: Sequence[str]) -> KeyChangeJson:
+        """Wait until the change is saved, and etcd and the relays have it, or until the time is up."""
+        state = self.sync.node_state
+        deadline = time.monotonic() + CONFIRM_TIMEOUT_S
+        warnings = await self._save()
+        # The keys of later changes include this one.
+        digests = set()
+        while True:
+            digests.add(self.sync.known.digest)
+            unconfirmed = self._find_unconfirmed(digests)
+            own = {key_hash: self.sync.known.by_hash[key_hash] for key_hash in hashes}
+            in_etcd = not select_news(own, state.cluster.named_keys)
+            reachable = state.cluster.nodes if state.cluster_synced else (state.node_name,)
+            is_settled = unconfirmed.keys().isdisjoint(reachable) and (in_etcd or not state.cluster_synced)
+            if is_settled or time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(POLL_S)
+        return {
+            "name": name,
+            "in_etcd": in_etcd,
+            "confirmed": [node for node in self._list_relay_nodes() if node not in unconfirmed],
+            "unconfirmed": unconfirmed,
+            "warnings": warnings + await asyncio.to_thread(list, self._describe_open_groups()),
+        }
+
+    async def _save(self) -> list[str]:
+        try:
+            await asyncio.wait_for(asyncio.shield(self.sync.save()), CONFIRM_TIMEOUT_S)
+        except (OSError, asyncio.TimeoutError) as e:
+            problem = getattr(e, "strerror", None) or "the disk does not respond"
+            return [f"the change is not saved in the state_dir of {self.sync.node_state.node_name}: {problem}"]
+        return []
+
+    def _list_relay_nodes(self) -> list[str]:
+        router = self.revisions.library.get_running_cluster().router
+        fenced = self.sync.node_state.cluster.fences
+        return [node for node in router.all_nodes if node not in fenced] if router and router.relay else []
+
+    def _find_unconfirmed(self, digests: set[str]) -> dict[str, str]:
+        """Return by node why its relay is not known to have the keys of one of these digests."""
+        state = self.sync.node_state
+        reported = {name: node.relay_keys for name, node in state.cluster.nodes.items()}
+        reported[state.node_name] = self.sync.describe_relay()
+        nodes = (node for node in self._list_relay_nodes() if reported.get(node) not in digests)
+        return {node: self._explain_relay(node) for node in nodes}
+
+    def _explain_relay(self, node: str) -> str:
+        state = self.sync.node_state
+        found = state.cluster.nodes.get(node)
+        if node != state.node_name and not state.cluster_synced:
+            return "the daemon cannot be reached without etcd"
+        if found is None and node != state.node_name:
+            return "the daemon is absent; a relay that still runs keeps its keys until the daemon is back"
+        # Delete in 0.8.0.
+        if found and found.version != __version__:
+            return f"yrnode has version {found.version}; finish the upgrade"
+        if found and found.relay_keys == OUTDATED_RELAY:
+            component = ROUTER if state.router_layout.is_relay else RELAY
+            return f"an earlier release has started the relay; run: yrnode restart {component} --node {node}"
+        return f"the relay has not reported these keys; see: yrnode status --node {node}"
+
+    def _list_closing_groups(self) -> list[str]:
+        """List the groups that are open only until their rollout. The call blocks."""
+        library = self.revisions.library
+        assigned = self.sync.node_state.revisions.assigned
+        was_open = {each: list_open_groups(loaded) for each, loaded in library.loaded.items() if not loaded.error}
+        groups = list_answering_groups(library.current.cluster)
+        stay_open = list_open_groups(library.current)
+        return [name for name in groups if name in was_open.get(assigned.get(name, ""), ()) and name not in stay_open]
+
+    def _describe_open_groups(self) -> Iterator[str]:
+        """Yield a warning for the groups that accept requests without a key. The call blocks."""
+        current = self.revisions.library.current
+        if current.error or explain_open_router(current.cluster):
+            return
+        if closing := self._list_closing_groups():
+            yield f"requests without a valid key reach {shorten_names(closing)} until this has ended: yrnode rollout"
+        if stay_open := shorten_names(list_open_groups(current)):
+            advice = "run: yrnode apply --rollout" if self._has_no_key() else "set an API key in the cluster file"
+            yield f"requests without a valid key reach {stay_open}; {advice}"
+
+
+def _describe_key(key: NamedKey) -> NamedKeyJson:
+    return {
+        "name": key.name,
+        "models": list(key.models),
+        "added_by": key.added_by,
+        "added_at": key.added_at,
+        "revoked_by": key.revoked_by,
+        "revoked_at": key.revoked_at,
+    }
