@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.accounts import opened, system_users
-from tests.support.cache_keys import REJECTED, read_key_variables, use_worker, write_isolated_dscli
+from tests.support.cache_keys import REJECTED, get_worker, read_key_variables, use_worker, write_isolated_dscli
 from tests.support.cluster import RunningCluster, cluster
-from tests.support.cluster_file import DEFAULT_WORKER_TIMES, RARE_TESTS, ClusterFile, cluster_file, node_file
+from tests.support.cluster_file import DEFAULT_WORKER_TIMES, RARE_TESTS, cluster_file, node_file
 from tests.support.node import RunningNode, open_url, read_existing, yrnode
 from tests.support.rank_client import ask, url
 from tests.support.revisions import read_file, run_command
@@ -36,15 +36,10 @@ OTHER = {"argv": ["sleep", "3600"], "nodes": ["n1"]}
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[RunningCluster]:
     """Both nodes start together, and their etcd has no certificates."""
-    keys = {"checks": RARE_TESTS, "services": {"client": CLIENT, "other": OTHER}, "network": {"trusted": True}}
+    keys = {"checks": RARE_TESTS, "services": {"client": CLIENT, "other": OTHER}}
     file = cluster_file(2, cache=True).changed(keys | DEFAULT_WORKER_TIMES)
     with cluster(file, 2, ready=True) as started:
         yield started
-
-
-def get_worker(node: RunningNode) -> str:
-    file: ClusterFile = read_file(node)
-    return f"{file['nodes'][node.name or 'n0']['address']}:{file['datasystem']['port']}"
 
 
 def list_key_problems(node: RunningNode) -> list[str]:
@@ -77,10 +72,10 @@ def wait_for_shared_cache(nodes: RunningCluster) -> None:
 
 def replace_keys(nodes: RunningCluster, keys: CacheKeys) -> None:
     """Write them to etcd as the manual does."""
-    file = read_file(nodes["n0"])
-    endpoint = f"--endpoints={file['nodes']['n0']['address']}:{file['etcd']['client_port']}"
-    words = ["etcdctl", endpoint, "put", f"/yrnode/{file['cluster']}/cache-keys"]
-    subprocess.run(words, input=keys.encode(), check=True, capture_output=True, timeout=60)
+    node = nodes["n0"]
+    key = f"/yrnode/{read_file(node)['cluster']}/cache-keys"
+    words = [node.program, "etcdctl", "--config", node.config, "--node", node.name, "put", key]
+    subprocess.run(words, input=keys.encode(), check=True, capture_output=True, timeout=scale(60))
     homes = [node.home for node in nodes.nodes.values()]
     nodes.wait("the new keys", lambda: all(read_key_variables(home) == keys.variables for home in homes))
 

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.support.node import BIN
+from tests.support.node import BIN, RunningNode
+from tests.support.revisions import read_file
 from tests.support.waiting import scale
 from yrnode.store.cache_keys import load_cache_keys
 
@@ -33,6 +34,11 @@ def read_key_variables(state_dir: Path) -> dict[str, str]:
     """Return the variables with which a client authenticates, or none if the cluster has no keys."""
     keys = load_cache_keys(state_dir)
     return keys.variables if keys else {}
+
+
+def get_worker(node: RunningNode) -> str:
+    file = read_file(node)
+    return f"{file['nodes'][node.name or 'n0']['address']}:{file['datasystem']['port']}"
 
 
 def use_worker(

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 
+from tests.support.cache_keys import REJECTED, get_worker, read_key_variables, use_worker
 from tests.support.cluster_file import DEFAULT_SECURITY, cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.etcd_nodes import NODES, delete_data, has_all_members, url
@@ -98,14 +99,20 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
         accept_lost_data(nodes)
 
 
-def test_a_single_node_is_secured_with_its_data_and_its_cache():
+def test_a_single_node_is_secured_with_its_data_and_its_cache(tmp_path):
     with start_old_cluster(cluster_file(1, cache=True).changed(DEFAULT_SECURITY), 1, VERSION_0_6_0) as nodes:
         node = nodes["n0"]
         node.upgrade()
         run_command(node, "etcdctl", "put", "/mine", "kept")
         assert "yrnode deploy --secure" in node.cli("check", "--quick").stdout
         assert "first run: systemctl stop yrnode" in run_command(node, "apply", "--local", "--secure", code=1)
+        worker = get_worker(node)
+        apply_changes(node, {"datasystem.shared_memory": "300MB"}, "--rollout")
+        node.wait_ready()
+        assert use_worker(worker, {}, tmp_path, "key", "value") == "value"
         secure(nodes)
+        assert use_worker(worker, {}, tmp_path, "key", "value") == REJECTED
+        assert use_worker(worker, read_key_variables(node.home), tmp_path, "key", "value") == "value"
         assert run_command(node, "etcdctl", "get", "/mine", "--print-value-only") == "kept\n"
         assert list_pending(node) == []
         assert "no change" in run_command(node, "apply", "--local", "--secure")
