@@ -1,6 +1,7 @@
 """The salt that a rank gives each sequence. tests/ascend/test_real_key_caches.py has the real vLLM."""
 
 import asyncio
+import inspect
 from types import SimpleNamespace
 
 import pytest
@@ -20,24 +21,33 @@ class Application:
     async def add_request_async(self, request):
         return request.cache_salt
 
-    async def handle(self, scope, receive, send):
-        return scope["type"] == "http" and await asyncio.create_task(scope["work"]())
+    async def __call__(self, scope, receive, send):
+        if scope["type"] == "http":
+            scope["result"] = await asyncio.create_task(scope["work"]())
 
     async def run(self, work, key, headers=None):
         fields = {"authorization": f"Bearer {key}", **(headers or {})}
         scope = {"type": "http", "headers": [tuple(map(str.encode, each)) for each in fields.items()], "work": work}
-        return await key_caches._serve(Application.handle, self, scope, None, None)
+        await self(scope, None, None)
+        return scope["result"]
 
     async def find_salt(self, key, own=None, headers=None):
         return await self.run(lambda: self.add_request_async(SimpleNamespace(cache_salt=own)), key, headers)
+
+
+def create_application():
+    module = SimpleNamespace(FastAPI=type("FastAPI", (Application,), {}))
+    key_caches._patch_application(module)
+    assert inspect.iscoroutinefunction(module.FastAPI.__call__), "uvicorn would call it with the scope alone"
+    return module.FastAPI()
 
 
 @pytest.fixture
 async def app(monkeypatch, tmp_path):
     monkeypatch.setattr(switch, "_WORKING_DIR", tmp_path)
     monkeypatch.setattr(key_gate, "has_several_keys", lambda: True)
-    app = Application()
-    await key_caches._serve(Application.handle, app, {"type": "lifespan"}, None, None)
+    app = create_application()
+    await app({"type": "lifespan"}, None, None)
     assert (tmp_path / switch.KEY_CACHES_FILE).exists()
     return app
 
@@ -74,9 +84,9 @@ async def test_the_daemon_lets_a_running_rank_share_its_cache(app, tmp_path):
 
 async def test_a_server_that_cannot_be_hooked_starts_without_the_file(monkeypatch, tmp_path):
     monkeypatch.setattr(switch, "_WORKING_DIR", tmp_path)
-    app = Application()
+    app = create_application()
     del app.state.engine_client
-    await key_caches._serve(Application.handle, app, {"type": "lifespan"}, None, None)
+    await app({"type": "lifespan"}, None, None)
     assert not list(tmp_path.iterdir())
 
 

@@ -64,20 +64,24 @@ def identify_caller(headers: Mapping[str, str], *, has_several_keys: bool) -> Ca
 
 @functools.cache
 def register() -> None:
-    patch_when_imported(APPLICATION_MODULE, lambda module: wrap_method(module.FastAPI, "__call__", _serve))
+    patch_when_imported(APPLICATION_MODULE, _patch_application)
     patch_when_imported(RESPONSES_MODULE, _patch_responses)
 
 
-def _serve(
-    serve: Callable[..., Awaitable[None]], app: Any, scope: Message, receive: Receive, send: Send
-) -> Awaitable[None]:
-    if scope["type"] == "lifespan":
-        _hook_engine(app)
-    else:
-        headers = {name: asgi.read_header(scope, name) for name in _HEADERS}
-        # It is set for every request, because the next one of a connection may inherit the context of this one.
-        _CALLER.set(identify_caller(headers, has_several_keys=key_gate.has_several_keys()))
-    return serve(app, scope, receive, send)
+def _patch_application(module: ModuleType) -> None:
+    serve = module.FastAPI.__call__
+
+    # uvicorn takes an application for one of ASGI 2 unless this is a coroutine function.
+    async def serve_caller(app: Any, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            _hook_engine(app)
+        else:
+            headers = {name: asgi.read_header(scope, name) for name in _HEADERS}
+            # It is always set, because the next request of a connection may inherit the context of this one.
+            _CALLER.set(identify_caller(headers, has_several_keys=key_gate.has_several_keys()))
+        await serve(app, scope, receive, send)
+
+    module.FastAPI.__call__ = serve_caller
 
 
 def _hook_engine(app: Any) -> None:
