@@ -5,9 +5,6 @@
 cluster: glm5                         # change if several clusters share one etcd: each needs its own name
 nodes:
   n0: {address: 10.0.0.1}             # change: IPv4 address of this machine
-# With a second machine, etcd listens on the network, where any host could use it to run programs as root. Then
-# enable the next line, and run `yrnode certs --shared`.
-# etcd: {tls: /etc/yrnode/certs}
 # change if CANN is installed elsewhere: yrnode does not read .bashrc
 env_from: [/usr/local/Ascend/ascend-toolkit/set_env.sh, /usr/local/Ascend/nnal/atb/set_env.sh]
 datasystem:

@@ -16,7 +16,6 @@ etcd:
   nodes: [n0]                       # 1, 3 or 5 nodes; 3 tolerate the loss of one, 5 of two
   client_port: 23579                # default: 2379
   peer_port: 23580                  # default: 2380
-  # tls: ./certs                    # with a second machine, or any host can run programs on it: `yrnode certs --shared`
 
 datasystem:
   port: 24881                       # default: 18481

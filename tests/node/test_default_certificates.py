@@ -12,11 +12,12 @@ import subprocess
 import psutil
 import pytest
 
+from tests.support import netns
 from tests.support.cluster import cluster
 from tests.support.cluster_file import DEFAULT_SECURITY, address, cluster_file, fake_group, free_everywhere, node_file
 from tests.support.etcd import encoded, post
 from tests.support.etcd_nodes import NODES, has_all_members
-from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.node import BIN, RunningNode, manage, yrnode
 from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.waiting import scale
@@ -65,23 +66,36 @@ def test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback():
 
 
 def test_several_nodes_are_refused_until_the_named_command_has_run():
-    file = cluster_file(3).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES})
-    with cluster(file, 3) as nodes:
+    file = cluster_file(3, at=netns.address, first=7000).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES})
+    with manage(netns.NetCluster(file, NODES)) as nodes:
         # They search at the same time, and must not take each other for an existing cluster.
         assert [node.process.wait(scale(60)) for node in nodes.nodes.values()] == [2, 2, 2]
         (refusal,) = nodes["n1"].output.read_text().splitlines()
         assert not nodes["n1"].home.exists()
         program, *words = shlex.split(refusal.split("`")[1])
-        subprocess.run([BIN / program, *words], check=True, timeout=scale(60))
+        command = [*nodes["n1"].namespace.prefix, BIN / program, *words]
+        printed = subprocess.check_output(command, text=True, timeout=scale(60))
+        # The other nodes have no sshd, but share the directory.
+        assert f"Installed in {nodes.dir}/certs on n1." in printed
+        assert printed.count("NOT installed on") == printed.count("scp -pr") == 2
         nodes.start()
         nodes.wait_ready()
-        assert not any(is_etcd_open(nodes["n0"], address(i)) for i in range(3))
-        assert run_etcdctl(nodes["n2"], "member", "list").count("started") == 3
+        with nodes["n2"].namespace.entered():
+            assert not any(is_etcd_open(nodes["n0"], netns.address(i)) for i in range(3))
+            assert run_etcdctl(nodes["n2"], "member", "list").count("started") == 3
 
         nodes["n0"].kill_everything()
         shutil.rmtree(nodes["n0"].home)
         nodes["n0"].start()
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
+
+
+def test_nodes_on_one_machine_need_no_command():
+    with cluster(cluster_file(2).changed(DEFAULT_SECURITY), 2, start=False) as nodes:
+        assert nodes["n1"].cli("check", "--quick").returncode == 0
+        nodes.start()
+        nodes.wait_ready()
+        assert not is_etcd_open(nodes["n0"], address(0))
 
 
 def test_a_single_node_gets_a_second_one():

@@ -184,7 +184,7 @@ def start_cluster(machines):
 
 
 def test_etcd_accepts_a_write_only_with_the_certificates(machines, thread_pool):
-    documented = find_documented("docs/guides/certificates.md", "etcdctl").partition(" get ")[0]
+    documented = find_documented("docs/guides/certificates.md", "yrnode etcdctl").partition(" get ")[0]
     client = machines["n1"]
     attempts = [
         f"! etcdctl --command-timeout=2s --endpoints={options} put plain value"
@@ -193,7 +193,7 @@ def test_etcd_accepts_a_write_only_with_the_certificates(machines, thread_pool):
     ]
     assert all("Error: " in output for output in thread_pool.map(client.run, attempts))
     for address in ADDRESSES.values():
-        etcdctl = f"cd /etc/yrnode/certs && {documented.replace('ADDRESS', address)} --command-timeout=60s"
+        etcdctl = f"{documented} --endpoints=https://{address}:2379 --command-timeout=60s"
         assert "OK" in client.run(f"{etcdctl} put key {address}").splitlines()
         assert "value" not in client.run(f"{etcdctl} get plain").splitlines()
     assert client.run(f"{etcdctl} member list").count("started") == 3

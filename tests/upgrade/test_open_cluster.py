@@ -48,7 +48,9 @@ def secure(nodes):
         assert node.stop() == 0
         run_command(node, "apply", "--local", "--secure")
     nodes.start()
-    nodes.wait_ready()
+    for node in nodes.nodes.values():
+        node.wait_for_etcd()
+    nodes.wait("the service", lambda: nodes["n0"].status()["service"]["state"] == "serving", 120)
     assert all(map(is_secured, nodes.nodes.values()))
     with pytest.raises(OSError, match=r"400|reset|closed"):
         read_without_certificate(nodes["n0"])
@@ -78,7 +80,7 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
             nodes.nodes[name] = RunningNode(read_file(first), name, nodes.dir)
             assert nodes[name].cli("check", "--quick").returncode != 2
             nodes[name].start()
-        nodes.wait_ready()
+            nodes[name].wait_for_etcd()
         apply_changes(second, {"etcd.nodes": NODES})
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
         assert second.pids().items() >= rank.items()
@@ -87,7 +89,6 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
 
         plan = run_command(first, "apply", "--local", "--secure", "--dry-run")
         assert "a stop of all nodes" in plan
-        assert "yrnode certs --install" in plan
         run_command(first, "certs", "--install")
         run_command(second, "pause", "serve", "--reason", "kept")
         secure(nodes)

@@ -17,6 +17,7 @@ from yrnode.cli.table import print_json, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import INSTALL_COMMAND, OUTAGE, describe_opening, describe_securing
+from yrnode.config.etcd_security import creates_certificates
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
@@ -89,7 +90,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
         print_progress(args, f"warning: {warning}")
     if secures:
         print_progress(args, *describe_securing(old, new), OUTAGE)
-    missing = is_changed and not new.has_own_certificates and lacks_default_certificates(new)
+    missing = is_changed and not creates_certificates(new) and lacks_default_certificates(new)
     if missing and args.dry_run:
         print_progress(args, f"before the stop, create and copy the certificates on one node: {INSTALL_COMMAND}")
     elif missing:

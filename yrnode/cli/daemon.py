@@ -26,6 +26,7 @@ from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_security import creates_certificates
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.paths import CONTROL_SOCKET, DEFAULT_FILE, INSTALL_DIR
@@ -55,7 +56,7 @@ from yrnode.programs import secret_files
 from yrnode.programs import specs as components
 from yrnode.programs.base.checks.mount import find_mount_point, ping_mount
 from yrnode.programs.base.preflight.directories import is_node_running
-from yrnode.programs.etcd.certificate_authority import create_own_certificates, has_usable_certificates
+from yrnode.programs.etcd.certificate_authority import prepare_own_certificates
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store.connect import check_client_settings, describe_missing_certificates
 from yrnode.store.credentials import Credentials
@@ -95,7 +96,7 @@ def run_daemon(
         library = create_library(local, loaded, secrets)
         configure_logging(redact=secrets)
         migrate_state_dir(owner)
-        _prepare_own_certificates(local.cluster, local.renderer.node)
+        _prepare_own_certificates(local.cluster)
         for line in warnings:
             log.warning("check: %s", line)
         for line in local.renderer.parse_file(local.current, name_revision(local.current.id)).warnings:
@@ -131,26 +132,33 @@ def _require_certificates(local: LocalConfig) -> LocalConfig:
         return local
     options = "" if renderer.file == DEFAULT_FILE else f" --config {shlex.quote(renderer.file)}"
     problem = describe_missing_certificates(cluster, options)
-    if local.saved.current:
-        raise UsageError(problem)
-    joining = local.leave_open()
+    if not local.saved.current and _joins_open_cluster(joining := local.leave_open()):
+        return joining
+    if creates_certificates(cluster):
+        return local
+    advice = "" if local.saved.current else "; to join an existing cluster that has none, start its other nodes first"
+    raise UsageError(problem + advice)
+
+
+def _joins_open_cluster(local: LocalConfig) -> bool:
+    cluster, node = local.cluster, local.renderer.node
     # `deploy` has read the mark on the other hosts, and would have brought certificates.
     is_deployed = INSTALL_DIR.is_dir() and is_lease_held()
-    is_running = is_node_running(components.create_host(cluster, renderer.node, os.environ, scripts=()))
-    if is_deployed or is_running or find_open_cluster(joining.cluster, renderer.node):
-        return joining
-    raise UsageError(f"{problem}; to join an existing cluster that has none, start its other nodes first")
+    is_running = is_node_running(components.create_host(cluster, node, os.environ, scripts=()))
+    return is_deployed or is_running or find_open_cluster(cluster, node)
 
 
-def _prepare_own_certificates(cluster: Cluster, node: str) -> None:
-    """Create the certificates of a single node if they are missing, damaged or for another address."""
-    directory = cluster.etcd.tls.directory if cluster.etcd.tls and cluster.has_own_certificates else None
-    address = cluster.nodes[node].address
-    if directory is not None and not has_usable_certificates(directory, address):
+def _prepare_own_certificates(cluster: Cluster) -> None:
+    """Create the certificates of a cluster on one machine.
+
+    A single node also replaces those that are damaged or for another address. Several nodes may have a CA.
+    """
+    directory = cluster.etcd.tls.directory if cluster.etcd.tls and creates_certificates(cluster) else None
+    if directory is not None and (cluster.has_one_node or lacks_default_certificates(cluster)):
         try:
-            create_own_certificates(directory, address)
+            prepare_own_certificates(directory, [node.address for node in cluster.nodes.values()])
         except OSError as e:
-            raise UsageError(f"state_dir: cannot write etcd's certificates to {directory}: {e.strerror}") from None
+            raise UsageError(f"etcd.tls: cannot create etcd's certificates in {directory}: {e.strerror}") from None
 
 
 def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[str]]:

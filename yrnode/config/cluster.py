@@ -260,7 +260,7 @@ class Cluster(Model):
 
     @property
     def has_own_certificates(self) -> bool:
-        """Whether the daemon creates etcd's certificates. They serve only this host."""
+        """Whether it is a single node with the default certificates, which serve only its own processes."""
         return self.has_one_node and isinstance(self.etcd.tls, DefaultTls)
 
     @property

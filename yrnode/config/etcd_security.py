@@ -4,7 +4,7 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CA, CERT, CERTS_DIR, KEY, DefaultTls
-from yrnode.config.layout import get_node_directories
+from yrnode.config.layout import get_node_directories, is_loopback
 
 
 def secure_cluster(cluster: Cluster, base: Path) -> Cluster:
@@ -18,6 +18,12 @@ def secure_cluster(cluster: Cluster, base: Path) -> Cluster:
     directory = base / CERTS_DIR.name
     tls = DefaultTls(ca=directory / CA, cert=directory / CERT, key=directory / KEY)
     return secured.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": tls})})
+
+
+def creates_certificates(cluster: Cluster) -> bool:
+    """Whether a daemon creates etcd's certificates, because all nodes are on its machine."""
+    is_local = cluster.has_one_node or all(is_loopback(node.address) for node in cluster.nodes.values())
+    return is_local and isinstance(cluster.etcd.tls, DefaultTls)
 
 
 def uses_default_tls(cluster: Cluster) -> bool:

@@ -30,7 +30,7 @@ from yrnode.process import termination
 from yrnode.process.cleanup import orphans
 from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
 from yrnode.process.python_command import build_yrnode_command
-from yrnode.programs.etcd.certificate_authority import issue_certificates
+from yrnode.programs.etcd.certificate_authority import prepare_own_certificates
 from yrnode.util.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
@@ -118,8 +118,8 @@ class DemoStack:
             _use_relay(data)
         self.notes = [] if list_programs("dscli") else [_remove_cache(data)]
         if nodes > 1:
-            addresses = [node["address"] for node in data["nodes"].values()]
-            issue_certificates(self.dir, {CERTS_DIR.name: addresses})
+            # Otherwise each daemon would first search for an existing cluster without them.
+            prepare_own_certificates(self.dir / CERTS_DIR.name, [node["address"] for node in data["nodes"].values()])
         YAML().dump(data, self.config)
         self._nodes = [f"n{i}" for i in range(nodes)]
         self.daemons: list[DemoDaemon] = []

@@ -14,6 +14,7 @@ from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.errors import UsageError
 from yrnode.programs import node_facts
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.store import codec
@@ -48,7 +49,7 @@ def check_node_differences(context: PreflightContext) -> list[Finding]:
         return [Finding.not_applicable(NAME, "this is the only node")]
     try:
         nodes = asyncio.run(run_with_timeout(_read_registrations(cluster), ETCD_TIMEOUT_S + 1.0))
-    except (StoreError, OSError, TimeoutError, asyncio.TimeoutError) as e:
+    except (StoreError, UsageError, OSError, TimeoutError, asyncio.TimeoutError) as e:
         return [Finding.not_applicable(NAME, f"etcd is unavailable: {str(e) or 'timeout'}")]
     nodes.pop(context.host.node, None)
     if not nodes:

@@ -9,6 +9,7 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import DefaultTls
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER, INSTALL_COMMAND
+from yrnode.config.etcd_security import creates_certificates
 from yrnode.config.layout import list_etcd_endpoints
 from yrnode.model.errors import UsageError
 from yrnode.store.credentials import Credentials
@@ -43,7 +44,7 @@ def check_client_settings(cluster: Cluster) -> None:
     """Raise UsageError if `connect` would fail. Called before anything starts."""
     # The daemon creates its own certificates afterwards, and other users need not read them.
     without_tls = cluster.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": None})})
-    load_credentials(without_tls if cluster.has_own_certificates else cluster)
+    load_credentials(without_tls if creates_certificates(cluster) else cluster)
     if cluster.etcd.client == "etcd3":
         from yrnode.store.etcd3_client import import_etcd3
 
@@ -87,7 +88,7 @@ def load_credentials(cluster: Cluster) -> Credentials:
 def describe_missing_certificates(cluster: Cluster, options: str = "") -> str:
     """Explain how a node gets the default certificates. `options`: further words for the command."""
     problem = f"etcd.tls: {cluster.etcd.tls and cluster.etcd.tls.directory} has no certificates for etcd"
-    if cluster.has_own_certificates:
+    if creates_certificates(cluster):
         return f"{problem}; yrnode creates them when it starts"
     cure = f"create and copy them with one command, on one node only: `{INSTALL_COMMAND}{options}`"
     return f"{problem}, without which {DANGER}; {cure}; or {ACCEPTANCE}"

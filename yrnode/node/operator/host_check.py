@@ -8,6 +8,7 @@ from functools import partial
 
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_security import creates_certificates
 from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
 from yrnode.node.revisions.served_files import has_served
@@ -56,7 +57,7 @@ def _omit_missing_certificates(cluster: Cluster) -> Cluster:
 
     They are created only for the switch. The check of etcd's access then advises that.
     """
-    tls = None if cluster.has_own_certificates else cluster.etcd.tls
+    tls = None if creates_certificates(cluster) else cluster.etcd.tls
     if cluster.etcd.external or tls is None or tls.directory is None or os.path.exists(tls.directory):
         return cluster
     return cluster.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": None})})

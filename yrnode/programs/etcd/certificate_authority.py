@@ -1,11 +1,14 @@
 """The directory with the certificates of yrnode's own etcd: a CA, and certificates for the nodes."""
 
+import contextlib
+import fcntl
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from yrnode.config.certificates import read_verified_addresses
 from yrnode.config.etcd import CA, CERT, KEY
-from yrnode.process.paths import make_passable
+from yrnode.process.paths import make_passable, open_fd
 from yrnode.util.synced_files import create_directory, replace_file
 
 CA_KEY = "ca.key"
@@ -40,19 +43,22 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
         _write_certificate(directory / CA, authority)
 
 
-def has_usable_certificates(directory: Path, address: str) -> bool:
-    try:
-        return address in read_verified_addresses(directory / CA, directory / CERT, directory / KEY)
-    except (OSError, ValueError):
-        return False
+def prepare_own_certificates(directory: Path, addresses: Sequence[str]) -> None:
+    """Create certificates for one machine, unless it has usable ones. Raises OSError."""
+    make_passable(directory)
+    with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as fd:
+        # Several daemons may share the directory.
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        with contextlib.suppress(OSError, ValueError):
+            if {*addresses} <= {*read_verified_addresses(directory / CA, directory / CERT, directory / KEY)}:
+                return
+        _create_own_certificates(directory, addresses)
 
 
-def create_own_certificates(directory: Path, address: str) -> None:
-    """Write the certificates of a single node. Raises OSError."""
+def _create_own_certificates(directory: Path, addresses: Sequence[str]) -> None:
     from yrnode.programs.etcd.certificate_signing import create_own_files
 
-    key, certificate, authority = create_own_files(address)
-    make_passable(directory)
+    key, certificate, authority = create_own_files(addresses)
     replace_file(directory / KEY, key, 0o600)
     _write_certificate(directory / CERT, certificate)
     _write_certificate(directory / CA, authority)

@@ -24,7 +24,7 @@ little."""
 BACKDATING = timedelta(days=1)
 """Certificates are valid from this long before their creation, because the clock of a node may be behind."""
 FOREVER = (datetime(1970, 1, 1, tzinfo=timezone.utc), datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc))
-"""The validity of a single node's own certificates, so that neither time nor a wrong clock makes them fail."""
+"""The validity of the certificates that a daemon creates, so that neither time nor a wrong clock makes them fail."""
 Period = tuple[datetime, datetime]
 _AUTHORITY = x509.Name.from_rfc4514_string("CN=yrnode CA")
 _NODE = x509.Name.from_rfc4514_string("O=yrnode")
@@ -39,10 +39,10 @@ def _encode_key(key: PrivateKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def create_own_files(address: str) -> tuple[bytes, bytes, bytes]:
+def create_own_files(addresses: Sequence[str]) -> tuple[bytes, bytes, bytes]:
     """Return a key, its certificate and that of a new CA. The CA's key is not kept, so it signs nothing else."""
     key, ca_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-    return _encode_key(key), sign_node(key, [address], ca_key, FOREVER), sign_authority(ca_key, FOREVER)
+    return _encode_key(key), sign_node(key, addresses, ca_key, FOREVER), sign_authority(ca_key, FOREVER)
 
 
 def read_key(path: Path) -> PrivateKey:

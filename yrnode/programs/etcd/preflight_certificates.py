@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 import time
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from yrnode.config.certificates import (
     read_verified_addresses,
 )
 from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_security import creates_certificates
 from yrnode.config.layout import LOOPBACK, list_etcd_nodes
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 
@@ -35,7 +37,7 @@ def check_certificates(context: PreflightContext) -> list[Finding]:
     own = {tls.ca, tls.cert} if tls is not None and tls.directory else set()
     found = []
     files = list(list_certificate_files(cluster, node))
-    if cluster.has_own_certificates:
+    if tls and creates_certificates(cluster) and (cluster.has_one_node or not os.path.exists(tls.ca)):
         found.append(Finding.ok(NAME, "yrnode creates those of etcd when it starts, and they do not expire"))
         files = [file for file in files if file not in own]
     if relay := find_relay_tls(cluster, node):
