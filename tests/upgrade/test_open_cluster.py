@@ -50,7 +50,6 @@ def secure(nodes):
     nodes.start()
     for node in nodes.nodes.values():
         node.wait_for_etcd()
-    nodes.wait("the service", lambda: nodes["n0"].status()["service"]["state"] == "serving", 120)
     assert all(map(is_secured, nodes.nodes.values()))
     with pytest.raises(OSError, match=r"400|reset|closed"):
         read_without_certificate(nodes["n0"])
@@ -94,7 +93,9 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
         secure(nodes)
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
         assert list_pending(first) == []
-        assert "kept" in run_command(second, "etcdctl", "get", "--prefix", "/yrnode/")
+        second.wait("the pause", lambda: "kept" in run_command(second, "etcdctl", "get", "--prefix", "/yrnode/"))
+        run_command(second, "resume", "serve")
+        second.wait_ready()
         run_command(second, "apply", "--revision", "3")
         assert is_secured(second)
         accept_lost_data(nodes)
@@ -112,6 +113,7 @@ def test_a_single_node_is_secured_with_its_data_and_its_cache(tmp_path):
         node.wait_ready()
         assert use_worker(worker, {}, tmp_path, "key", "value") == "value"
         secure(nodes)
+        nodes.wait_ready()
         assert use_worker(worker, {}, tmp_path, "key", "value") == REJECTED
         assert use_worker(worker, read_key_variables(node.home), tmp_path, "key", "value") == "value"
         assert run_command(node, "etcdctl", "get", "/mine", "--print-value-only") == "kept\n"
