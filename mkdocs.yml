@@ -53,6 +53,7 @@ nav:
       - guides/upgrading.md
       - guides/nodes.md
       - guides/slow.md
+      - guides/usage.md
       - guides/notifications.md
       - guides/clients.md
       - runbook.md

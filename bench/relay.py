@@ -138,13 +138,17 @@ async def is_listening(port: int) -> bool:
 
 
 def build_earlier_command(settings: RelaySettings, commit: str) -> list[str]:
-    """Return the command of a release's relay. It leaves out the settings at their default, which 0.3.0 lacks."""
     programs = build_release(commit)
+    return build_relay_command(settings, programs / "python", programs.parent / "source")
+
+
+def build_relay_command(settings: RelaySettings, python: Path, source: Path) -> list[str]:
+    """Return the command of another relay. It leaves out the settings at their default, which 0.3.0 lacks."""
     defaults = {field.name: field.default for field in fields(settings)}
     known = {name: value for name, value in asdict(settings).items() if value != defaults[name]}
     variables = map("=".join, {**ALLOCATOR, "PYTHONPATH": ""}.items())
-    script = programs.parent / "source/yrnode/relay/__main__.py"
-    return ["env", *variables, str(programs / "python"), "-s", str(script), json.dumps(known)]
+    script = source / "yrnode/relay/__main__.py"
+    return ["env", *variables, str(python), "-s", str(script), json.dumps(known)]
 
 
 async def announce_rank(settings: RelaySettings, url: str, **further: object) -> None:

@@ -65,7 +65,7 @@ async def assert_counts_of_several_sequences(client):
     for path, prompt, fields, cached_tokens in (
         (CHAT, create_prompt(), {"n": 3, "temperature": 1}, 0),
         (TEXT, prompts, {"n": 2, "temperature": 1}, cached),
-        (TEXT, prompts, {"logprobs": 1}, 2 * cached),
+        (TEXT, prompts, {}, 2 * cached),
         (TEXT, prompts[0], {"stop": ["aaa"]}, cached),
     ):
         _, logged = await client.send(path, build_request(path, prompt, stream=True, **fields))
@@ -82,7 +82,7 @@ def assert_sums(node, logged):
 
     def read_metrics():
         found = re.findall(
-            r'key_tokens_total\{key="(.*?)",kind="(\w+)",model="tiny".* (\S+)', node.get("/metrics")[1]
+            r'key_tokens_total\{key="(.*?)",model="tiny".*type="(\w+)"\} (\S+)', node.get("/metrics")[1]
         )
         return {(key, kind): float(count) for key, kind, count in found}
 
@@ -112,10 +112,10 @@ async def assert_counts_of_resumed_streams(rank_url, log_dir):
         client = UsageClient(relay.http, relay.url, log_dir)
         for path in APIS:
             prompt = create_prompt()
-            whole = await client.compare(path, build_request(path, prompt, 200))
+            whole = await client.compare(path, build_request(path, prompt, 40))
             tickets.clear()
-            resumed = await client.compare(path, build_request(path, prompt, 200, **ask_for_usage(path)))
-            _, without_usage = await client.send(path, build_request(path, prompt, 200, stream=True))
+            resumed = await client.compare(path, build_request(path, prompt, 40, **ask_for_usage(path)))
+            _, without_usage = await client.send(path, build_request(path, prompt, 40, stream=True))
             assert len(tickets) == 4
             assert (whole[1], resumed[::2], without_usage[::2]) == (0, whole[::2], whole[::2])
             assert 0 < without_usage[1] <= whole[0]

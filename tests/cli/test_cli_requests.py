@@ -12,7 +12,7 @@ from tests.cli.command_line import run_command
 from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from yrnode.cli import requests
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
-from yrnode.relay.protocol.access_log import DIRECTORY, FILE
+from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -148,3 +148,86 @@ async def test_each_mistake_gets_one_line(relays, tmp_path):
     relays.file.write_text(relays.file.read_text().partition("router:")[0])
     code, _, err = await relays.search()
     assert (code, "only a relay records requests" in err) == (2, True)
+
+
+def create_usage(name, key_name, tokens=(100, 64, 10), age_s=1.0, **fields):
+    counts = dict(zip(("prompt_tokens", "cached_tokens", "completion_tokens"), tokens, strict=True))
+    fields = {"method": "POST", "api": "/v1/messages", "attempts": [AttemptRecord()], **counts, **fields}
+    return create_record(name, age_s, key_name=key_name, **fields)
+
+
+async def test_tokens_are_summed_by_key_over_all_relays_and_unknown_ones_are_not_0(relays):
+    unknown = (None, None, None)
+    relays.write(
+        "n0", create_usage("a", "团队"), create_usage("b", "team-b", unknown), create_usage("c", "", (1, 0, 1))
+    )
+    relays.write("n1", create_usage("d", "团队", (50, None, 5), address="10.0.0.9", outcome="cancelled"))
+    relays.write("n1", create_usage("e", "团队", unknown, outcome="rejected"), create_usage("f", "团队", age_s=4000))
+    of_earlier_relay = [create_usage("g", "", key=2), create_usage("h", "", key=2, api="/v1/messages/count_tokens")]
+    with (relays.where / "n1/log" / DIRECTORY / FILE).open("a") as file:
+        for line in map(asdict, of_earlier_relay):
+            del line["key_name"], line["cached_tokens"]
+            print(json.dumps(line), file=file)
+    code, out, err = await relays.search("-n", "3")
+    assert (code, err) == (0, "")
+    assert [" ".join(line.split()) for line in out.partition("Tokens by key:\n")[2].splitlines()] == [
+        "KEY REQUESTS PROMPT CACHED COMPLETION",
+        "团队 2 150 64 (unknown for 1 request) 15",
+        "key 2 1 100 unknown 10",
+        "(no key) 1 1 0 1",
+        "4 keys have used tokens; -n shows more of them",
+    ]
+    for name, count, sums in (
+        ("团队", 3, [2, 150, 64, 15, {"cached": 1}]),
+        ("key 2", 2, [1, 100, None, 10, {"cached": 1}]),
+        ("team-b", 1, [1, None, None, None, {"prompt": 1, "cached": 1, "completion": 1}]),
+    ):
+        found = json.loads((await relays.search("--key", name, "-o", "json"))[1])
+        assert (found["count"], [list(usage.values()) for usage in found["keys"]]) == (count, [[name, *sums]])
+    assert "50 prompt, cached unknown, 5 completion" in (await relays.search("d"))[1]
+
+
+def append_records(directory, ages, max_bytes):
+    for age_s in ages:
+        line = json.dumps(asdict(create_usage(f"r{age_s}", "a", age_s=age_s))).encode()
+        append_lines(directory, max_bytes, line + b"\n")
+
+
+def list_gaps(directory, since_s, until_s=0):
+    now = time.time()
+    gaps = search_log(directory, "n0", RequestQuery(1, since=now - since_s, until=now - until_s)).gaps
+    return [(round((now - gap.since) / 100), round((now - gap.until) / 100)) for gap in gaps]
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+def test_only_a_log_that_has_lost_lines_of_the_period_has_a_gap(tmp_path, is_from_earlier_release):
+    """Each file takes one line."""
+    assert list_gaps(tmp_path, 9000) == []
+    append_records(tmp_path, (900, 800, 700), max_bytes=4)
+    if is_from_earlier_release:
+        (tmp_path / FIRST_LINE_FILE).unlink()
+    assert list_gaps(tmp_path, 9000) == []
+    append_records(tmp_path, (600, 500), max_bytes=4)
+    assert (list_gaps(tmp_path, 9000), list_gaps(tmp_path, 9000, 2000)) == ([(90, 8)], [(90, 20)])
+    assert list_gaps(tmp_path, 750) == []
+    (tmp_path / f"{FILE}.1").unlink()
+    assert list_gaps(tmp_path, 9000) == [(90, 5)]
+
+
+async def test_a_removed_log_of_another_node_gets_a_warning(relays):
+    directory = relays.where / "n1/log" / DIRECTORY
+    directory.mkdir()
+    append_records(directory, (900,), max_bytes=1 << 20)
+    (directory / FILE).unlink()
+    append_records(directory, (600,), max_bytes=1 << 20)
+    code, _, err = await relays.search()
+    assert (code, err.count("\n")) == (0, 1)
+    assert err.startswith("warning: the access log of n1 does not cover ")
+    assert (await relays.search("--since", "5m"))[2] == ""
+
+
+async def test_a_node_that_sums_no_tokens_is_named(relays, monkeypatch):
+    monkeypatch.setattr(requests.PeerClient, "stream", lambda *_, **__: [{"count": 1}])
+    assert "its yrnode is too old to sum tokens" in (await relays.search())[2]
+    code, out, err = await relays.search("--key", "a", "-o", "json")
+    assert (code, json.loads(out)["count"], "too old to select by key" in err) == (1, 0, True)

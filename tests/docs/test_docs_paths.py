@@ -16,6 +16,7 @@ NAMES = {path.name for top in ("yrnode", "tests", "bench", "docs") for path in (
 NOT_SOURCE = (
     "load_balance_proxy_server_example.py",
     "proxy.py",
+    "teams.py",
     "dist/",
     "format-1/",
     "state_dir/",

@@ -2,21 +2,28 @@
 
 import asyncio
 import json
+from collections import Counter
 
 import pytest
 from aiohttp import web
 
+from tests.relay.test_guard import create_rules, group
 from tests.relay.test_retries import create_error, relay_before_ranks
+from tests.support.access_log import count_dropped_lines, wait_for_entries
 from tests.support.relay import relay_before
 from tests.support.request_records import create_stream
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from tests.support.waiting import until
+from yrnode.cli.request_search import RequestQuery, search_log
+from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.fake_vllm.replies import DONE
 from yrnode.injected.middleware import journal, marks, switch
 from yrnode.injected.middleware.token_meter import MeteredResponse, TokenMeter
 from yrnode.relay.protocol import token_usage
+from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, hash_key
 from yrnode.relay.protocol.token_usage import OTHER_KEYS, UsageTotals, join_rows
 from yrnode.relay.response_tokens import TokenCounts, combine_counts, parse_rank_counts
+from yrnode.telemetry.gauges import Gauges
 
 EVENT = b'data: {"choices": [{"index": 0, "text": "a"}]}\n\n'
 TOKENS_PER_EVENT = 3
@@ -225,3 +232,61 @@ def test_the_rows_are_bounded_and_no_count_moves(monkeypatch):
         totals.add(create_stream(key_name=key, model=model), [["m"]])
     requests = {(row.key, row.model): row.requests for row in totals.build_report()}
     assert requests == {("a", "m"): 1, ("a", "other"): 2, ("b", "m"): 2, (OTHER_KEYS, "m"): 2}
+
+
+async def test_the_metrics_have_1000_keys_from_two_processes_and_never_decrease():
+    async def rank(request):
+        return web.json_response({"usage": {"prompt_tokens": 9, "completion_tokens": 2}})
+
+    async def send_with_each_key():
+        for key in keys:
+            headers = {"Authorization": f"Bearer {key}", "Connection": "close"}
+            async with relay.http.post(relay.url + TEXT, json={"model": "tiny"}, headers=headers) as response:
+                assert response.status == 200
+
+    async def scrape():
+        reports = await relay.publish()
+        assert all(report["usage"] for report in reports)
+        history, gauges = ClientHistory(), Gauges("n0")
+        history.add_reports(reports, 0.0)
+        gauges.set_usage(history.list_usage())
+        samples = [sample for family in gauges.list_families() for sample in family.samples]
+        assert {sample.labels["key"] for sample in samples} == set(keys.values())
+        return Counter((sample.name, sample.labels.get("type"), sample.value) for sample in samples)
+
+    keys = {f"{NAMED_KEY_PREFIX}{number}": f"team-{number}" for number in range(1000)}
+    by_hash = {hash_key(key): {"name": name, "models": []} for key, name in keys.items()}
+    async with relay_before_ranks(rank, processes=2) as relay:
+        groups = {name: group("sk-of-the-cluster", model="tiny") for name in ("blue", "green")}
+        named_keys = {"by_hash": by_hash, "digest": "1", "changed_at": 0.0}
+        await relay.publish(access=create_rules(groups), named_keys=named_keys)
+        for count in (1, 2):
+            await send_with_each_key()
+            assert await scrape() == {
+                ("yrnode_key_requests_total", None, count): 1000,
+                ("yrnode_key_tokens_total", "prompt", 9 * count): 1000,
+                ("yrnode_key_tokens_total", "completion", 2 * count): 1000,
+                ("yrnode_key_uncounted_requests_total", "cached", count): 1000,
+            }
+
+
+@pytest.mark.parametrize(
+    "settings", [{"max_bytes": 0}, {"directory": "/dev/null/absent"}], ids=["off", "failing disk"]
+)
+async def test_the_log_reports_the_requests_that_it_has_missed(tmp_path, settings):
+    working = {"directory": str(tmp_path), "max_bytes": 1 << 20}
+    async with relay_before_ranks(stream_from_rank) as relay:
+        await relay.publish(access_log=working | settings)
+        await asyncio.gather(relay.stream(), relay.stream())
+
+        async def are_dropped():
+            return "max_bytes" in settings or await count_dropped_lines(relay, "disk") == 2
+
+        await relay.wait_for_records(2)
+        await until(are_dropped)
+        await relay.publish(access_log=working)
+        await relay.stream()
+        [entry] = await wait_for_entries(tmp_path, 1)
+    summary = search_log(tmp_path, "n0", RequestQuery(1))
+    assert (summary.count, [gap.reason.endswith("logged: 2)") for gap in summary.gaps]) == (1, [True])
+    assert search_log(tmp_path, "n0", RequestQuery(1, since=entry["time"])).gaps == []

@@ -180,12 +180,12 @@ COUNTERS = {
     ),
     "key_requests": ("key model", "Inference requests that have used tokens at this node's relay, by API key."),
     "key_tokens": (
-        "key model kind",
+        "key model type",
         "Tokens of these requests: prompt, cached or completion. The cached ones are a part of the prompt's.",
     ),
     "key_uncounted_requests": (
-        "key model kind",
-        "Requests that are missing from `yrnode_key_tokens_total`, because this kind of their tokens is unknown.",
+        "key model type",
+        "Requests that are missing from `yrnode_key_tokens_total`, because this type of their tokens is unknown.",
     ),
     "relay_refusals": ("reason", "Requests that this node's relay has rejected, by error code."),
     "relay_requests": (
