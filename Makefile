@@ -197,6 +197,12 @@ $(VERSIONS)/datasystem-%/.done: | $(VENV)/.dev
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check openyuanrong-datasystem==$*
 	@touch $@
 
+# The gateway of the manual's recipe for quotas.
+$(VERSIONS)/litellm-%/.done: | $(VENV)/.dev
+	$(PY) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install -q --disable-pip-version-check 'litellm[proxy]==$*'
+	@touch $@
+
 $(VERSIONS)/vllm-router-%/.done: | $(VENV)/.dev
 	$(PY) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: vllm-router==$*
@@ -229,7 +235,7 @@ else ifeq ($(ONLY),bodies)
 bench: $(VENV)/.dev parts $(ROUTER)/bin/vllm-router
 	@$(PY) -m bench.bodies $(ROUTER)/bin/vllm-router $(PARTS)/../sbin/nginx $(ARGS)
 else ifeq ($(ONLY),records)
-# The cost of the records and the access log, beside 0.5.0. `ARGS=--help` lists the options.
+# The cost of the records and the access log, beside 0.6.0. `ARGS=--help` lists the options.
 bench: $(VENV)/.dev
 	@$(PY) -m bench.request_cost $(ARGS)
 else ifeq ($(ONLY),stages)

@@ -55,9 +55,9 @@ def test_broken_json_is_refused_in_the_form_of_its_api(path):
         '{"text": "文"}'.encode("utf-8-sig"),
     ],
 )
-def test_a_body_only_gains_its_ticket(body):
+def test_a_body_for_a_router_only_gains_its_ticket_and_the_request_for_its_tokens(body):
     fields = json.loads(body)
-    fields[marks.ARGUMENTS] = (fields.get(marks.ARGUMENTS) or {}) | marks.create_ticket()
+    fields[marks.ARGUMENTS] = (fields.get(marks.ARGUMENTS) or {}) | {marks.USAGE_FIELD: 1} | marks.create_ticket()
     assert [json.loads(create_client(path, body).build_body()) for path in BODIES] == [fields] * 3
 
 

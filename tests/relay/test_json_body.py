@@ -69,7 +69,7 @@ def describe_result(parse, body):
 
 
 def create_client(body, request=REQUEST):
-    return RelayClient(request, body, Access(), sends_tickets=True)
+    return RelayClient(request, body, Access(), sends_tickets=True, has_router=False)
 
 
 def test_the_parser_agrees_with_the_standard_one():

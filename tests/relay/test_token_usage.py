@@ -203,8 +203,9 @@ def test_choices_share_their_prompt_and_prompts_add_up():
     assert meter.format_counts() == b"115 - 0"
 
 
-@pytest.mark.parametrize("is_asked", [True, False])
-async def test_only_a_relay_that_removes_the_header_gets_it(is_asked):
+@pytest.mark.parametrize("has_field", [True, False])
+@pytest.mark.parametrize("has_header", [True, False])
+async def test_a_relay_gets_the_header_and_the_field_if_it_asks_for_them(has_header, has_field):
     sent = []
 
     async def send(message):
@@ -212,9 +213,12 @@ async def test_only_a_relay_that_removes_the_header_gets_it(is_asked):
 
     meter = TokenMeter()
     meter.add_prompt("", 3, 0)
-    response = MeteredResponse(send, meter, may_add_header=is_asked, may_add_field=False)
-    await response.send({"type": "http.response.start", "status": 200, "headers": []})
-    assert sent[0]["headers"] == [(marks.USAGE_HEADER.encode(), b"3 0 0")] * is_asked
+    response = MeteredResponse(send, meter, may_add_header=has_header, may_add_field=has_field)
+    await response.send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"7")]})
+    await response.send({"type": "http.response.body", "body": b'{"a":1}'})
+    body = b'{"a":1,"yrnode_usage":"3 0 0"}' if has_field else b'{"a":1}'
+    headers = [(b"content-length", b"%d" % len(body)), *[(marks.USAGE_HEADER.encode(), b"3 0 0")] * has_header]
+    assert (sorted(sent[0]["headers"]), sent[1]["body"]) == (headers, body)
 
 
 def test_the_rows_are_bounded_and_no_count_moves(monkeypatch):

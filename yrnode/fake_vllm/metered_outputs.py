@@ -55,6 +55,6 @@ class MeteredOutputs:
     def add_counts(self, response: web.Response) -> web.Response:
         if self._has_field:
             response.body = self._meter.add_field(response.body)
-        elif self._header and (counts := self._meter.format_counts()):
+        if self._header and (counts := self._meter.format_counts()):
             response.headers[self._header] = counts.decode()
         return response

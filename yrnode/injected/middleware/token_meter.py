@@ -100,11 +100,11 @@ class MeteredResponse:
                 message["body"] = mark + message.get("body", b"")
         elif message["type"] == "http.response.start":
             self._is_stream = asgi.begins_event_stream(message)
+            if self._may_add_header and not self._is_stream and (counts := self._meter.format_counts()):
+                message = {**message, "headers": [*message["headers"], (marks.USAGE_HEADER.encode(), counts)]}
             if self._may_add_field and not self._is_stream and message["status"] == 200:
                 self._held_start = message
                 return asyncio.sleep(0)
-            if self._may_add_header and not self._is_stream and (counts := self._meter.format_counts()):
-                message = {**message, "headers": [*message["headers"], (marks.USAGE_HEADER.encode(), counts)]}
         elif start := self._held_start:
             self._held_start = None
             return self._send_with_field(start, message)
