@@ -152,3 +152,30 @@ def test_the_printed_command_copies_to_a_path_with_quotes(tmp_path):
     command = _build_copy_command(source, "203.0.113.2", destination)
     subprocess.run(["sh", "-c", f'ssh() {{ sh -c "$2"; }}; {command}'], check=True, timeout=scale(60))
     assert (destination / "node.key").stat().st_mode & 0o777 == 0o600
+
+
+def test_install_puts_the_default_files_beside_the_cluster_file_and_renews_them(file: Path, capsys) -> None:
+    file.write_text(FILE + "state_dir: ./state\n")
+    assert main(["certs", "--install", "--config", str(file)]) == 0
+    certs = file.parent / "certs"
+    out = capsys.readouterr().out
+    assert f"Installed in {certs} on n0, n1." in out
+    assert ("Then set" in out, "Copy the files" in out, "systemctl stop" in out) == (False, False, False)
+    assert (certs / "node.key").stat().st_mode & 0o777 == 0o600
+    old_ca = shutil.copy(certs / "ca.crt", file.parent / "old.crt")
+    file.write_text(file.read_text().replace("}}\ngroups", "}, n2: {address: 127.0.0.4}}\ngroups"))
+    assert main(["certs", "--install", "--config", str(file)]) == 0
+    assert verify(certs / "node.crt", old_ca, "-verify_ip", "127.0.0.4")
+
+
+@pytest.mark.parametrize("has_own_authority", [False, True])
+def test_install_keeps_the_files_of_another_authority(file: Path, capsys, has_own_authority: bool) -> None:
+    assert main(["certs", "--install", "--config", str(file)]) == 0
+    installed = {path: path.read_bytes() for path in (file.parent / "certs").iterdir()}
+    shutil.rmtree(file.parent / "ca")
+    if has_own_authority:
+        assert main(["certs", "--config", str(file)]) == 0
+    assert main(["certs", "--install", "--config", str(file)]) == 2
+    assert "directory ca" in capsys.readouterr().err
+    assert {path: path.read_bytes() for path in installed} == installed
+    assert (file.parent / "ca").exists() == has_own_authority

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import os
 import re
 import shlex
 import shutil
@@ -43,7 +44,9 @@ def list_listeners(node: RunningNode) -> set[str]:
 
 
 def test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback():
-    with yrnode(node_file(1).changed(DEFAULT_SECURITY), start=False) as node:
+    user = {"etcd.user": "nobody"} if os.geteuid() == 0 else {}
+    with yrnode(node_file(1).changed(DEFAULT_SECURITY | user), start=False) as node:
+        node.dir.chmod(0o711)
         assert "etcd access: with a client certificate" in re.sub(" +", " ", node.cli("check", "--quick").stdout)
         node.start()
         node.wait_ready()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import shlex
+import shutil
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -41,6 +42,10 @@ OTHER_CA = (
 BACKUP = "Keep a backup of {ca_dir} on another machine: without its {key}, no node can be added."
 ADDING = "To add a node: add it to the cluster file, run `yrnode certs` again, and copy the files to that node."
 OMITTED = "The running revision has nodes that this file lacks. If they stay, copy their files too."
+STILL_OPEN = (
+    "This cluster runs without certificates. Until the steps below are done, a node with an empty disk can join only "
+    "without these files."
+)
 RESTART = """\
 If the cluster has run before, this interrupts the service. Run each command on all nodes before the next one:
   systemctl stop yrnode
@@ -84,12 +89,13 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("certs: a single node creates its own certificates; --install is for several, or etcd.tls")
     destination = _find_destination(cluster, home if args.install else CERTS_DIR.parent)
     ca_dir = file.parent / "ca"
-    is_shared = args.shared or (ca_dir / SHARED).exists() or (args.install and not ca_dir.exists())
+    is_new = not ca_dir.exists()
+    is_shared = args.shared or (ca_dir / SHARED).exists() or (args.install and is_new)
     sources = {name: f"{SHARED if is_shared else name}/{destination.name}" for name in cluster.nodes}
     addresses = group_pairs((source, cluster.nodes[name].address) for name, source in sources.items())
     title = RENEWED if (ca_dir / CA_KEY).exists() else CREATED
     if args.install and title == CREATED and (destination / CA).exists():
-        advice = f"run this on the machine that has the directory ca, or put that in {file.parent}"
+        advice = "run this on the machine that has the directory ca; for a new CA, first remove them from all nodes"
         raise UsageError(f"certs: this node already has certificates in {destination}; {advice}")
     issue_certificates(ca_dir, addresses)
     valid_until = time.strftime("%Y-%m-%d", time.gmtime(read_expiry(ca_dir / CA)))
@@ -106,7 +112,13 @@ def run(args: argparse.Namespace) -> int:
     if running.nodes.keys() - written.nodes.keys():
         lines.append(OMITTED)
     if args.install:
-        failures = install_certificates(written, {n: ca_dir / sources[n] for n in written.nodes}, destination)
+        try:
+            failures = install_certificates(written, {n: ca_dir / sources[n] for n in written.nodes}, destination)
+        except UsageError:
+            # A second CA would be mistaken for that of the cluster.
+            if is_new:
+                shutil.rmtree(ca_dir)
+            raise
         if installed := [name for name in written.nodes if name not in failures]:
             lines.append(f"Installed in {destination} on {shorten_names(installed)}.")
         lines += (f"NOT installed on {line}" for line in format_by_node(failures.items()))
@@ -116,6 +128,8 @@ def run(args: argparse.Namespace) -> int:
     needs_key = cluster.etcd.tls is None and not (args.install and is_default)
     if needs_key:
         lines += [f"Then set `tls: {destination}` under `etcd:` in the cluster file of every node."]
+    if args.install and is_default and has_run and not running.is_secured:
+        lines.append(STILL_OPEN)
     if (running.etcd.tls is None or running.has_own_certificates) and (has_run or needs_key):
         lines.append(RESTART.format(options="" if needs_key or running.is_secured else " --secure"))
     result: CertificatesJson = {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}

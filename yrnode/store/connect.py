@@ -90,7 +90,7 @@ def describe_missing_certificates(cluster: Cluster, options: str = "") -> str:
     problem = f"etcd.tls: {cluster.etcd.tls and cluster.etcd.tls.directory} has no certificates for etcd"
     if creates_certificates(cluster):
         return f"{problem}; yrnode creates them when it starts"
-    cure = f"create and copy them with one command, on one node only: `{INSTALL_COMMAND}{options}`"
+    cure = f"run `{INSTALL_COMMAND}{options}` on one node only, always the same one"
     return f"{problem}, without which {DANGER}; {cure}; or {ACCEPTANCE}"
 
 

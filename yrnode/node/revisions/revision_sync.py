@@ -152,7 +152,8 @@ class RevisionSync:
         needed = policy.list_needed_revisions(self.node_state.create_snapshot(0.0))
         loaded, unavailable = await self._load_needed(needed | {chosen})
         # The first revision may be this node's file too, if it has started before the others.
-        is_guessed = before.is_provisional or (get_number(chosen) == 1 and library.current.revision.is_secured)
+        is_first = get_number(chosen) == 1 and self.node_state.cluster.current_id == chosen
+        is_guessed = before.is_provisional or (is_first and library.current.revision.is_secured)
         if is_guessed and chosen == before.current and chosen in loaded:
             revision = self._copy_defaults(loaded[chosen].revision)
             if revision != loaded[chosen].revision:
@@ -217,9 +218,8 @@ class RevisionSync:
         """
         own = self.library.current
         source = self.node_state.cluster.current_revision or own.revision
-        # The etcd of a single node already runs with or without certificates, and no other node has to agree.
-        is_settled = own.cluster.has_one_node and uses_default_tls(own.cluster)
-        is_secured = own.revision.is_secured if is_settled else source.is_secured
+        # Where the mark decides on certificates, this connection has confirmed it. A restored value must not count.
+        is_secured = own.revision.is_secured if uses_default_tls(own.cluster) else source.is_secured
         return replace(revision, guards_entry=source.guards_entry, is_secured=is_secured)
 
     async def _save_revisions_of_file(self) -> None:
