@@ -134,6 +134,20 @@ def test_a_revoked_key_among_a_thousand_stays_revoked(tmp_path):
         first.start()
         check_keys()
 
+        # Only the manual's backup is left.
+        backup = (first.home / "named-keys.json").read_bytes()
+        for node in (first, second):
+            node.kill_everything()
+            shutil.rmtree(node.home)
+        nodes.start()
+        nodes.wait_ready()
+        assert send(nodes, keys[999]) == {401}
+        (second.home / "named-keys.json").write_bytes(backup)
+        second.kill()
+        second.start()
+        first.wait("the keys", lambda: request(first, "list-keys")["keys"])
+        check_keys()
+
 
 def test_the_command_says_what_it_could_not_reach(tmp_path):
     with cluster(two_relays(**write_key(tmp_path, "file-key")), 2, ready=True) as nodes:

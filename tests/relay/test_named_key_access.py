@@ -7,7 +7,7 @@ import pytest
 
 from tests.relay.test_guard import CHAT, CLIENT_PATHS, Entry, bearer, entry, group  # noqa: F401
 from tests.support.relay import relay_before
-from yrnode.relay.named_keys import NamedKeys
+from yrnode.relay.named_keys import ReceivedKeys
 from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, hash_key
 from yrnode.relay.protocol.messages import NO_KEY
 
@@ -92,7 +92,7 @@ async def test_only_a_named_key_waits_until_a_new_relay_has_received_them():
 
 def test_an_overtaken_update_brings_back_no_key():
     earlier, later = create_update({A: [], B: []}), create_update({B: []})
-    keys = NamedKeys()
+    keys = ReceivedKeys()
     for update in (later, earlier, None):
         keys.update(update)
     assert keys.identify(A) is None

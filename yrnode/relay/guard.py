@@ -11,7 +11,7 @@ from yrnode.relay.access import Access
 from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.key_ring import KeyRing, find_secret
-from yrnode.relay.named_keys import NamedKeys
+from yrnode.relay.named_keys import ReceivedKeys
 from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, ClientKey
 from yrnode.relay.protocol.gateways import TrustedGateways, is_local_address
 from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
@@ -31,7 +31,7 @@ class EntryGuard:
         self._rules: AccessRules | None = None
         self._has_rules = asyncio.Event()
         self._ring = KeyRing()
-        self.named_keys = NamedKeys()
+        self.named_keys = ReceivedKeys()
         self._node_secrets: list[str] = []
         self._gateways = TrustedGateways()
 

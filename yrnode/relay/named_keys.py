@@ -11,7 +11,7 @@ from yrnode.relay.protocol.client_key import ClientKey, hash_key
 from yrnode.relay.protocol.messages import NamedKeyEntry, NamedKeysUpdate
 
 
-class NamedKeys:
+class ReceivedKeys:
     def __init__(self) -> None:
         self.digest = ""
         """Identifies the keys for the daemon, which sends them again only if it has others."""

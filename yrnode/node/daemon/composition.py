@@ -35,7 +35,6 @@ from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.etcd_versions import watch_versions
 from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
-from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import (
     list_handoff_peers,
@@ -54,6 +53,7 @@ from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.start_errors import read_start_errors
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
+from yrnode.node.key_sync import KeySync
 from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.peer_traffic import PeerTraffic
