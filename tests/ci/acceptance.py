@@ -28,6 +28,7 @@ SCENARIOS = {
         "relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon",
         "relay/test_router_breaker.py::test_bad_requests_get_their_errors_and_restart_nothing",
         "relay/test_apis.py::test_the_packages_lose_no_stream_with_a_key_and_tls",
+        "node/test_named_keys.py::test_the_first_key_closes_the_cluster_and_nothing_opens_it_again",
     ),
     "guides/deploy.md": (
         "deploy/test_first_day.py::test_two_commands",

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import shutil
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,11 +14,14 @@ from tests.interface.real_answers import SocketConnection
 from tests.relay.test_guarded_node import COMPLETION, post, wait_until_serving, write_key
 from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
+from tests.support.etcd import ETCDCTL
 from tests.support.etcd_restore import copy_store, put_back
+from tests.support.keys import etcd_url
 from tests.support.node import read_existing
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.routed_node import running, split, two_replicas
 from tests.support.steady_client import SteadyClient
+from tests.upgrade.upgraded_node import list_pending, start_old_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -197,3 +201,27 @@ def test_a_named_key_works_with_each_router(create_file):
         wait_until_serving(node)
         assert [post(node.router, *COMPLETION, each) for each in (key, "")] == [200, 401]
         assert [each["name"] for each in run_keys(node, "list")["keys"]] == ["team-a"]
+
+
+@pytest.mark.slow
+def test_an_upgraded_node_gets_its_first_key_once_its_relay_has_restarted():
+    with start_old_cluster(two_replicas(kind="relay")) as nodes:
+        node = nodes["n0"]
+        node.upgrade()
+        wait_until_serving(node)
+        assert list_pending(node) == []
+        node.wait("the refusal", lambda: "yrnode restart router" in node.cli("keys", "add", "team-a").stderr)
+        relay = node.pids()["router"]
+        run_command(node, "restart", "router")
+        node.wait("a new relay", lambda: node.pids().get("router") not in (None, relay))
+        wait_until_serving(node)
+        key = run_keys(node, "add", "team-a", "--yes")["key"]
+        run_command(node, "rollout", "--traffic-check=off")
+        wait_until_serving(node)
+        assert [post(node.router, *COMPLETION, each) for each in (key, "")] == [200, 401]
+        # Every user of the host can read this etcd.
+        [saved] = (node.home / "revisions").glob("2-*.json")
+        argv = [ETCDCTL, "--endpoints", etcd_url(node), "get", "--prefix", "/yrnode"]
+        stored = subprocess.run(argv, check=True, capture_output=True, text=True).stdout
+        assert "team-a" in stored
+        assert json.loads(saved.read_text())["generated_key"] not in stored

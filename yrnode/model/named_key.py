@@ -42,7 +42,7 @@ class NamedKey:
 
 @dataclass(frozen=True)
 class NamedKeys:
-    """All keys that a node remembers. This is also the content of its file."""
+    """All keys that a node remembers."""
 
     by_hash: Mapping[Name, NamedKey] = field(default_factory=dict)
 

@@ -18,7 +18,7 @@ from yrnode.model.cluster import OperatorRequest
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.limits import Count, Name, Text
-from yrnode.model.named_key import NamedKeys
+from yrnode.model.named_key import NamedKey, NamedKeys
 from yrnode.model.remedy import Ladder
 from yrnode.model.snapshot import GroupView
 from yrnode.process import json_file
@@ -68,6 +68,13 @@ class _SavedRequests:
 @dataclass(frozen=True)
 class _SavedBackends:
     urls: tuple[Text, ...] = ()
+
+
+@dataclass(frozen=True)
+class _SavedKeys:
+    """`NamedKeys` without the values that it derives."""
+
+    by_hash: Mapping[Name, NamedKey]
 
 
 def read_group_record(state_dir: Path, name: str) -> GroupRecord | None:
@@ -152,10 +159,11 @@ class PersistedState:
 
     def write_named_keys(self, keys: NamedKeys) -> None:
         """Write them at once. The call blocks, because thousands of keys take too long for the event loop."""
-        self._get_file(self._dir / NAMED_KEYS_FILE, NamedKeys).write(keys)
+        self._get_file(self._dir / NAMED_KEYS_FILE, _SavedKeys).write(_SavedKeys(keys.by_hash))
 
     def load_named_keys(self) -> NamedKeys | None:
-        return self._read(self._dir / NAMED_KEYS_FILE, NamedKeys)
+        saved = self._read(self._dir / NAMED_KEYS_FILE, _SavedKeys)
+        return NamedKeys(saved.by_hash) if saved else None
 
     def _write(self, path: Path, record: object) -> Future[None]:
         return self._get_file(path, type(record)).save(record)

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -43,7 +44,9 @@ def test_the_stored_format_opens(tmp_path):
     )
     keys = PersistedState(tmp_path).load_named_keys()
     assert keys.by_hash == {"a": NamedKey("团队", ("m",), "u", 1.0), "b": NamedKey("x", revoked_at=2.0)}
+    assert keys.digest
     PersistedState(tmp_path).write_named_keys(keys)
+    assert list(json.loads((tmp_path / NAMED_KEYS_FILE).read_text())) == ["by_hash"]
     assert PersistedState(tmp_path).load_named_keys() == keys
 
 
