@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.commands import call_yrnode
 from yrnode.cli.kv_check import format_text
-from yrnode.programs.datasystem.kv_benchmark import KvBenchmark, SizeResult
+from yrnode.programs.datasystem.kv_benchmark import BenchmarkError, KvBenchmark, SizeResult
 
 
 def test_each_size_has_a_row_with_its_counts_and_latencies() -> None:
@@ -63,3 +63,10 @@ def test_invalid_arguments_are_explained(file, monkeypatch, arguments, message):
     assert (done.returncode, done.stdout) == (2, "")
     assert message in done.stderr
     assert done.stderr.count("\n") == 1
+
+
+def test_a_user_without_the_keys_is_told_how_to_get_them(file, monkeypatch):
+    monkeypatch.setattr(KvBenchmark, "run", AsyncMock(side_effect=BenchmarkError("AK/SK or token not provide")))
+    done = call_yrnode("kv-check", "--config", file, "--node", "a")
+    assert (done.returncode, done.stderr.count("\n")) == (1, 1)
+    assert all(words in done.stderr for words in ("usually root", "DATASYSTEM_SECRET_KEY", "cache-keys.env"))
