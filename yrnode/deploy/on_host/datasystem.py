@@ -21,7 +21,7 @@ from yrnode.programs.base.spec.copied_datasystem import read_copy
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.python_programs import find_interpreter
-from yrnode.programs.specs import create_host
+from yrnode.programs.specs import create_host, list_present_scripts
 
 TIMEOUT_S = 60.0
 _DESCRIBE_PYTHON = """
@@ -75,7 +75,8 @@ def find_datasystems(request: DatasystemRequest) -> FoundDatasystems:
     program = shutil.which(DSCLI, path=env.get("PATH", os.defpath))
     own_dscli = Path(program) if program and not read_copy(program) else None
     try:
-        python = _describe_python(create_host(cluster, request.node, env, cluster.env_scripts))
+        # The script with the API key is not copied yet. The checks report any other that is missing.
+        python = _describe_python(create_host(cluster, request.node, env, list_present_scripts(cluster)))
     except UsageError as e:
         return FoundDatasystems(own_dscli, None, e.lines[0])
     return FoundDatasystems(own_dscli, python, has_usable_copy=_has_usable_copy(python))
