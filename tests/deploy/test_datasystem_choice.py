@@ -1,5 +1,6 @@
 """Which datasystem a host gets, and how its components find the copy."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -16,7 +17,7 @@ from yrnode.deploy.hosts.bundles import Bundles
 from yrnode.deploy.hosts.datasystem import stage_datasystem
 from yrnode.deploy.hosts.findings import merge_findings
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
-from yrnode.deploy.on_host.datasystem import FoundDatasystems, RankPython
+from yrnode.deploy.on_host.datasystem import DatasystemRequest, FoundDatasystems, RankPython, find_datasystems
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.check_params import WorkerParams
@@ -111,6 +112,19 @@ def test_a_missing_wheel_is_the_advice_for_the_missing_program(tmp_path):
     (found,) = merge_findings([(machine, check_programs([Executable("bin.dscli", ("no-such-dscli",), {})]))])
     assert found.severity == "blocker"
     assert "is missing the locked wheel of openyuanrong-datasystem" in found.message
+
+
+def test_the_python_of_the_ranks_is_found_before_the_key_is_copied(tmp_path):
+    file = {
+        "cluster": "c",
+        "nodes": {"a": {"address": "127.0.0.1"}},
+        "groups": {"serve": {"ranks": {"a": 1}, "model": "m"}},
+        "state_dir": str(tmp_path),
+        "env_from": [str(tmp_path / "cluster.key.sh")],
+    }
+    found = find_datasystems(DatasystemRequest(json.dumps(file), "a", is_in_image=True))
+    assert found.problem == ""
+    assert found.python
 
 
 def test_a_given_wheel_must_fit_the_ranks(tmp_path):
