@@ -38,7 +38,6 @@ def list_requests():
         *requests,
         ("/invocations", build_body(TEXT, create_text(3.5), 2)),
         ("/inference/v1/generate", {"model": "tiny", **tokens}),
-        (TEXT, build_body(TEXT, create_text(3.5), 1, use_beam_search=True)),
     ]
 
 

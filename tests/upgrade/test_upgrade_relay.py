@@ -66,8 +66,10 @@ async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with start_old_cluster(two_replicas(kind="relay")) as cluster:
         node = cluster["n0"]
-        shutil.rmtree(package / "relay")
-        shutil.copytree(ROOT / "yrnode/relay", package / "relay")
+        # The relay imports its protocols with the ranks from the middleware.
+        for part in ("relay", "injected"):
+            shutil.rmtree(package / part)
+            shutil.copytree(ROOT / "yrnode" / part, package / part)
         pid = node.pids()["router"]
         run_command(node, "restart", "router")
         node.wait("a new relay", lambda: node.pids()["router"] not in (pid, None))

@@ -7,7 +7,7 @@ from typing_extensions import TypedDict
 from yrnode.interface.doc import Doc
 
 _Unconfirmed = Annotated[dict[str, str], Doc("why a relay has not confirmed the present keys, keyed by node")]
-_Warnings = Annotated[list[str], Doc("what is not saved yet, and which groups accept requests without a key")]
+_Warnings = Annotated[list[str], Doc("what is not saved yet, and which groups are open or share their prefix cache")]
 
 
 class NamedKeyJson(TypedDict):

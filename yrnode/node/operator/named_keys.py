@@ -102,6 +102,7 @@ class KeyCommands:
             await self._store_key(hash_key(key), NamedKey(name, models, self._name_user(requester), time.time()))
         self._emit(EventType.OPERATOR_ADD_KEY, name, requester)
         change = await self._confirm_change(name, [hash_key(key)])
+        change["warnings"] += self._describe_shared_caches()
         needs_rollout = bool(await asyncio.to_thread(self._list_closing_groups))
         return {**change, "key": key, "models": list(models), "needs_rollout": needs_rollout}
 
@@ -302,6 +303,14 @@ class KeyCommands:
         groups = list_answering_groups(library.current.cluster)
         stay_open = list_open_groups(library.current)
         return [name for name in groups if name in was_open.get(assigned.get(name, ""), ()) and name not in stay_open]
+
+    def _describe_shared_caches(self) -> list[str]:
+        """Return a warning if ranks behind the relay cannot give a key its own prefix cache."""
+        state = self.sync.node_state
+        sharing = {name for node in state.cluster.nodes.values() for name in node.health.groups_sharing_cache}
+        groups = shorten_names([name for name in state.router_layout.groups if name in sharing])
+        problem = f"the key may share the prefix cache of {groups} with other keys"
+        return [f"{problem}; for one replica at a time, run: yrnode restart GROUP"] if groups else []
 
     def _describe_open_groups(self) -> Iterator[str]:
         """Yield a warning for the groups that accept requests without a key. The call blocks."""
