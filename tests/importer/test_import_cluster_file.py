@@ -271,7 +271,6 @@ def test_other_ways_to_write_a_setting(import_texts: ImportTexts, script: str, k
     ("script", "kind", "words"),
     [
         ("vllm serve /m --api-key s3cret\n", "dropped", ("x.sh:1", "--api-key ***", "VLLM_API_KEY")),
-        ("vllm serve /m --api-key a b\n", "unresolved", ("x.sh:1", "--api-key *** ***")),
         ("ulimit -n 65536\n", "not_read", ("x.sh:1", "ulimit -n 65536")),
         ("source ./env.sh\n", "not_read", ("x.sh:1", "env.sh", "env_from")),
         ("export A='${B}'\n", "not_read", ("x.sh:1", "A=${B}")),

@@ -121,10 +121,19 @@ def test_a_value_that_only_looks_doubtful_gets_no_note(run_import, text):
 
 
 @pytest.mark.parametrize("key", ["$KEY", "sk-$KEY"])
-def test_a_key_that_is_not_known_is_a_text_that_cannot_become_empty(run_import, key):
+def test_a_key_that_is_not_known_is_a_reference(run_import, key):
     found = run_import(f'{SERVE} --api-key "{key}"')
-    assert found.group["env"] == {"VLLM_API_KEY": key}
+    assert found.group["env"] == {"VLLM_API_KEY": key.replace("$KEY", "${KEY}")}
     assert found.has_note("VLLM_API_KEY")
+
+
+def test_a_model_without_a_key_stays_open_beside_one_with_a_key(run_import):
+    first = "ASCEND_RT_VISIBLE_DEVICES=0 vllm serve /a --port 8001"
+    second = "ASCEND_RT_VISIBLE_DEVICES=1 vllm serve /b --port 8002"
+    assert "VLLM_API_KEY" not in str(run_import(f"{first} &\n{second}").groups)
+    found = run_import(f"{first} --api-key k1 k2 &\n{second}")
+    assert [group.get("unset") for group in found.groups.values()] == [None, ["VLLM_API_KEY"]]
+    assert found.code == 0, found.lines
 
 
 def test_a_container_without_vllm_is_named_as_the_cause(run_import):

@@ -51,7 +51,8 @@ def create_file(directory: Path) -> ClusterFile:
         name: {"ranks": {"n0": 1}, "model": "demo", "port": free_port(), "devices": {"n0": [device]}, **keys}
         for device, (name, keys) in enumerate(own_keys.items())
     }
-    return node_file(bin={"vllm": vllm}, groups=groups, checks={"rank.canary": {"period": "500ms", "timeout": "1s"}})
+    checks = {"rank.canary": {"period": "500ms", "timeout": "1s"}}
+    return node_file(bin={"vllm": vllm}, groups=groups, checks=checks, warn_only=["open models"])
 
 
 @pytest.fixture(scope="module")

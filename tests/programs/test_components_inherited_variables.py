@@ -112,10 +112,3 @@ def test_a_timeout_that_mooncake_ignores_is_reported(
     )
     lines = describe_variables(host, by_name(host).values())
     assert any("set VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT" in line for line in lines) is is_reported
-
-
-@pytest.mark.parametrize(("script", "is_reported"), [("", True), ("export SITE_KEY=secret\n", False)])
-def test_an_api_key_from_an_unset_variable_is_reported(create_host: HostOf, tmp_path: Path, script, is_reported):
-    host = create_host(text(tmp_path, script, env='VLLM_API_KEY: "${SITE_KEY}"'))
-    lines = describe_variables(host, by_name(host).values())
-    assert any(line.startswith("VLLM_API_KEY is empty") for line in lines) is is_reported

@@ -44,7 +44,7 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.open_cluster import find_open_cluster
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.security import lacks_default_certificates
-from yrnode.node.revisions.served_files import has_served
+from yrnode.node.revisions.served_files import find_served_cluster, has_served
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import lock_node
@@ -188,7 +188,10 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
         served = partial(has_served, renderer.state_dir, local.current.text)
         is_deployed = _awaits_deployment(local)
-        errors, warnings = preflight.evaluate_start(host, specs, optional, served, only_protective=is_deployed)
+        find_served = partial(find_served_cluster, renderer.state_dir)
+        errors, warnings = preflight.evaluate_start(
+            host, specs, optional, served, find_served, only_protective=is_deployed
+        )
     if errors and local.is_in_use:
         hint = f" (in revision {local.current.number}; after an edit of the file, run: yrnode apply --local)"
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])

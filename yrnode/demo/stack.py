@@ -31,6 +31,7 @@ from yrnode.process.cleanup import orphans
 from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.etcd.certificate_authority import prepare_own_certificates
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.util.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
@@ -75,10 +76,12 @@ class DemoDaemon:
         self.node = node
         self.output = config.with_name(f"{node}.log")
         argv = build_yrnode_command("run", "--config", str(config), "--node", node)
+        # The shell may have the key of another cluster, and the demo's requests have none.
+        env = {name: value for name, value in os.environ.items() if name != API_KEY_VARIABLE}
         with open(self.output, "ab") as out:
             # In its own session, so that Ctrl-C reaches only the demo, which then stops the daemons in order
             self.process = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
+                argv, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
             )
 
     def get_last_line(self) -> str:

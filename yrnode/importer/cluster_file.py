@@ -113,6 +113,7 @@ def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlT
         if name_service(process.argv) not in (RAY_HEAD, RAY_WORKER):
             services.add_service(process)
     entries = _build_groups(by_name, nodes, datasystem if isinstance(datasystem, dict) else {}, notes)
+    _keep_groups_open(entries, comments)
     _add_peers(entries, {*behind.get(PREFILL, ()), *behind.get(DECODE, ())})
     data: YamlTable = {
         "cluster": _choose_name(groups),
@@ -140,6 +141,21 @@ def _adds_key(proxy: ProxyCommand, router: YamlTable) -> bool:
 
 def _has_api_key(server: ServeCommand) -> bool:
     return "VLLM_API_KEY" in server.env or "api-key" in server.args
+
+
+def _keep_groups_open(entries: Mapping[str, YamlTable], comments: dict[KeyPath, str]) -> None:
+    """State that the groups without an API key need none, because beside one with a key they would be refused."""
+
+    def has_key(entry: YamlTable) -> bool:
+        parts = (entry, *entry.get("nodes", {}).values(), *entry.get("per_rank", {}).values())
+        return any("VLLM_API_KEY" in part.get("env", ()) or "api-key" in part.get("args", ()) for part in parts)
+
+    if not any(map(has_key, entries.values())):
+        return
+    for name, entry in entries.items():
+        if not has_key(entry) and "config" not in entry.get("args", ()):
+            entry["unset"] = list(dict.fromkeys([*entry.get("unset", ()), "VLLM_API_KEY"]))
+            comments["groups", name, "unset"] = "clients need no API key, as before"
 
 
 def _list_env_scripts(contents: ScriptContents, comments: dict[KeyPath, str]) -> list[str]:

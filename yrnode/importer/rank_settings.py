@@ -131,9 +131,6 @@ def format_env(process: StartedProcess, env: Mapping[str, str], notes: ImportNot
                 reason = f"{other} is not set by the script, and yrnode does not pass it on; add it to env"
                 notes.unresolved.add(source, text, reason)
         found[name] = partial_values.format_unknown(value)
-        if name == "VLLM_API_KEY":
-            # A reference without a value would be empty, and vLLM would accept every request.
-            found[name] = _REFERENCE.sub(r"$\1", found[name])
     return found
 
 

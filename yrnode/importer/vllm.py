@@ -157,10 +157,10 @@ def _read_parallel_flags(server: ServeCommand, flags: ParsedFlags, notes: Import
 
 
 def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) -> None:
-    """Move the key into the environment, because every user of the host can read a command line."""
+    """Move a single key into the environment, where it can refer to a variable."""
     given = flags.get("api-key", server.env.get("VLLM_API_KEY"))
     if given is not None and not any(get_flag_words(given)):
-        reason = "is empty, so vLLM accepts every request; set a key, or remove it"
+        reason = "is empty, which yrnode refuses because vLLM would accept every request; set a key, or remove it"
         notes.unresolved.add(server.source, "--api-key" if "api-key" in flags else "VLLM_API_KEY", reason)
     if "api-key" not in flags:
         return
@@ -173,9 +173,6 @@ def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) 
             notes.dropped.add(server.source, text, "moved to VLLM_API_KEY in env, where other users cannot read it")
         else:
             notes.unresolved.add(server.source, text, "not known; it becomes VLLM_API_KEY")
-    elif keys:
-        reason = "every user of the host can read the keys in the command line; with a single key, use VLLM_API_KEY"
-        notes.unresolved.add(server.source, text, reason)
 
 
 def _parse_json(value: FlagValue) -> FlagValue | dict[str, Any]:

@@ -33,6 +33,7 @@ REDUCIBLE = {
     "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
     "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
     "known faults": "the installed vllm-ascend is [wrong or crashes](#known-faults) with a group's connector",
+    "open models": "a group has no API key although another one has, and its `unset` does not name `VLLM_API_KEY`",
     "handoff": "with `kind: relay` for prefill and decode, the installed vLLM is missing a name that the relay uses",
     "Rust frontend": "the file turns it on for prefill or decode behind a relay, which need the middleware",
     "yr.datasystem": "the ranks' Python fails to import the SDK",
@@ -52,6 +53,7 @@ PROTECTIVE = {
         ("etcd upgrade", "etcd downgrade"), "etcd does not support the step to the version of `bin.etcd`"
     ),
     "certificates": "a certificate is unusable, has expired, is not valid yet, or belongs to another node or CA",
+    "API key": "a key that was meant to be set is empty, is lost, or does not reach the ranks",
     "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
     "writable programs": "every user can change a program that root runs",
 }

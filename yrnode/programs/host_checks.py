@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
+from yrnode.config.cluster import Cluster
 from yrnode.model.blockers import PROTECTIVE
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight import (
@@ -36,6 +37,7 @@ from yrnode.programs.base.preflight.parallel import (
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.inherited_variables import describe_dropped_variables, describe_unexported_variables
 from yrnode.programs.registry import PROGRAMS
+from yrnode.programs.vllm.preflight.api_keys import KeyProblem, find_key_problems
 
 FULL_TIMEOUT_S = 8.0
 QUERIES_TIMEOUT_S = 20.0
@@ -99,6 +101,11 @@ def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str
     return [*describe_dropped_variables(host, specs), *describe_unexported_variables(host), *ignored]
 
 
+def list_missing_keys(host: Host) -> list[KeyProblem]:
+    """List the API keys that are empty or lost. The call blocks."""
+    return [problem for problem in find_key_problems(host) if problem.may_return]
+
+
 def run_start_checks(context: PreflightContext) -> list[Finding]:
     found = apply_warn_only(directories.check_directories(context), context.host.cluster)
     is_usable = not any(finding.blocks_start for finding in found)
@@ -114,15 +121,17 @@ def evaluate_start(
     specs: Sequence[ComponentSpec],
     optional: Collection[str] = (),
     has_served: Callable[[str], bool] = lambda _: False,
+    find_served: Callable[[str], Cluster | None] = lambda _: None,
     *,
     only_protective: bool = False,
 ) -> tuple[list[str], list[str]]:
     """Return the reasons for `yrnode run` not to start, and the warnings, blockers first.
 
-    `optional`: the components without which the node starts. `has_served`: as in `PreflightContext`.
+    `optional`: the components without which the node starts. `has_served`, `find_served`: as in the context.
     `only_protective`: a blocker is only a warning, unless it protects data or security.
     """
-    context = PreflightContext(host, specs, directories.is_node_running(host), has_served=has_served)
+    is_running = directories.is_node_running(host)
+    context = PreflightContext(host, specs, is_running, has_served=has_served, find_served=find_served)
     found = run_start_checks(context)
 
     def list_reasons() -> list[str]:

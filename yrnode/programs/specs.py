@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.fields import EnvSource
+from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import find_interface
 from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
@@ -15,11 +17,15 @@ from yrnode.programs import health_checks
 from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
-from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.host import Host, KeyOrigin
 from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
+from yrnode.programs.saved_keys import NodeKeys, SavedKeys, add_running_keys, load_node_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
+from yrnode.util import threads
+
+STATE_TIMEOUT_S = 2.0
 
 
 def create_host(
@@ -40,23 +46,39 @@ def create_hosts(
     """Evaluate `env_from` once, and return the hosts of several nodes."""
     env = environment.filter_environment(caller_env, engine=True)
     sources = cluster.env_from if scripts is None else scripts
-    engine_env = evaluate_engine_env(cluster, sources, env)
+    keys = _load_keys_for_command(cluster, nodes[0], caller_env)
+    engine_env, origin = evaluate_engine_env(keys, nodes[0], sources, env)
     skipped = [name for name, _ in list_commands([entry for entry in cluster.env_from if entry not in sources])]
     copied = find_copied_datasystem(cluster, caller_env)
     hosts = []
     for node in nodes:
         nic = cluster.nodes[node].nic or find_interface(cluster.nodes[node].address)
         placeholders = {name: f"<{name} on {node}>" for name in skipped}
-        hosts.append(Host(cluster, node, caller_env, engine_env | placeholders, nic, copied_datasystem=copied))
+        hosts.append(Host(cluster, node, caller_env, engine_env | placeholders, nic, copied, origin))
     return hosts
 
 
-def evaluate_engine_env(cluster: Cluster, sources: Sequence[EnvSource], env: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment after these entries of `env_from`. The generated key counts only if it has none."""
-    engine_env = evaluate_sources(sources, cluster.bin.vllm, env)
+def _load_keys_for_command(cluster: Cluster, node: str, caller_env: Mapping[str, str]) -> NodeKeys:
+    """Load the node's saved keys. A command also works while the mount of `state_dir` hangs."""
+    state_dir = get_node_directories(cluster, node).state_dir
+    load = partial(load_node_keys, cluster, state_dir, caller_env, is_daemon=False)
+    return threads.call_with_timeout(load, STATE_TIMEOUT_S) or NodeKeys(cluster, SavedKeys(), None)
+
+
+def evaluate_engine_env(
+    keys: NodeKeys, node: str, sources: Sequence[EnvSource], env: Mapping[str, str]
+) -> tuple[dict[str, str], KeyOrigin]:
+    """Return the environment after these entries of `env_from`, and how it has got its API key.
+
+    That is the first of: the key of `env_from`, the daemon's own one, one of an earlier start, and the generated one.
+    """
+    cluster = keys.cluster
+    engine_env = evaluate_sources(sources, cluster.bin.vllm, keys.add_daemon_key(env))
+    origin = add_running_keys(keys, node, engine_env).find_origin(engine_env)
+    engine_env |= origin.variables
     if cluster.generated_key and not engine_env.get(API_KEY_VARIABLE):
-        return {**engine_env, API_KEY_VARIABLE: cluster.generated_key}
-    return engine_env
+        engine_env[API_KEY_VARIABLE] = cluster.generated_key
+    return engine_env, origin
 
 
 def list_present_scripts(cluster: Cluster) -> list[Path]:

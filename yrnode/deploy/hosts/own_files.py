@@ -15,6 +15,7 @@ from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.deploy.agent import undo
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.layout import KEEPALIVED, name_service
+from yrnode.programs import saved_keys
 from yrnode.relay.protocol import access_log
 from yrnode.store.cache_keys import CACHE_KEYS_FILE
 
@@ -24,6 +25,7 @@ _STATE_FILES = (
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
     *("downtimes.json", "events.seq", "good-starts.json", "named-keys.json", "start-times.json", "yrnode.lock"),
     CACHE_KEYS_FILE,
+    saved_keys.FILE,
 )
 _DIGEST = "[0-9a-f]{12}"
 _COMPILED = r"uid-\d+"

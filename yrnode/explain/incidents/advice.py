@@ -509,8 +509,8 @@ ADVICE = {
     ),
     Reason.REFUSED_SETTINGS: _act(
         "配置存在已知问题",
-        "correct the cluster file, or responses may be wrong; other changes are refused; nothing restarts for this",
-        "需要处理：请修正集群文件，否则响应可能出错，其他修改也会被拒绝；yrnode 不会因此重启任何组件。",
+        "correct it, or responses may be wrong or unprotected; other changes are refused; nothing restarts for this",
+        "需要处理：请修正配置，否则响应可能出错或服务缺少保护，其他修改也会被拒绝；yrnode 不会因此重启任何组件。",
         RunbookSection("A file that has served is refused", "已在使用的集群文件被拒绝"),
         "yrnode apply --rollout",
         condition="a file that has served has settings that [a first start would refuse](checks.md#refusals)",

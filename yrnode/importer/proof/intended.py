@@ -3,6 +3,7 @@
 rank_changes.py has the differences that a comparison with the imported file cannot find.
 """
 
+import json
 import os
 import re
 import sys
@@ -18,9 +19,11 @@ from yrnode.importer.addresses import is_loopback
 from yrnode.importer.model import coordinator
 from yrnode.importer.model.partial_values import UNKNOWN_END, UNKNOWN_START, is_known
 from yrnode.importer.model.started_process import is_python
+from yrnode.importer.proof.command_line import join_values
 from yrnode.importer.proof.compared_process import COMMAND, ETCD, PROGRAM, SERVER_LISTS, VLLM, WORKER, ComparedProcess
 from yrnode.importer.proof.differences import SettingDifference
 from yrnode.importer.proof.vllm_settings import ALL_ADDRESSES, DEVICES
+from yrnode.injected.middleware.key_gate import LIST_VARIABLE
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.datasystem import dscli_hook
@@ -164,8 +167,9 @@ def _keeps_members(difference: SettingDifference, facts: ScriptFacts) -> bool:
 
 def _is_moved_key(difference: SettingDifference, _: ScriptFacts) -> bool:
     old, new = difference.script.settings, difference.rendered.settings
+    moved = join_values(json.loads(new[LIST_VARIABLE])) if LIST_VARIABLE in new else None
     # The flag, also in the file of --config, overrides the variable.
-    return new.get("--api-key", new.get("VLLM_API_KEY")) == old.get("--api-key", old.get("VLLM_API_KEY"))
+    return (moved or new.get("--api-key", new.get("VLLM_API_KEY"))) == old.get("--api-key", old.get("VLLM_API_KEY"))
 
 
 def _are_moved_worker_keys(difference: SettingDifference, _: ScriptFacts) -> bool:
@@ -282,9 +286,9 @@ INTENDED = (
     ),
     IntendedDifference(
         (VLLM,),
-        ("--api-key", "VLLM_API_KEY"),
+        ("--api-key", "VLLM_API_KEY", LIST_VARIABLE),
         _is_moved_key,
-        "the key moves to the variable, which others cannot read",
+        "the keys move to these variables, which others cannot read",
     ),
     IntendedDifference(
         (WORKER,),

@@ -11,7 +11,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_security import creates_certificates
 from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
-from yrnode.node.revisions.served_files import has_served
+from yrnode.node.revisions.served_files import find_served_cluster, has_served
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import specs as components
 from yrnode.programs.base.preflight.directories import is_node_running
@@ -35,8 +35,14 @@ def create_context(
     host = _create_host(_omit_missing_certificates(cluster) if is_trial else cluster, node, is_here, is_draft)
     reject_later_format(host.directories.state_dir)
     is_running = is_here and (_is_daemon_running(host) or is_node_running(host))
-    served = partial(has_served, host.directories.state_dir, text)
-    return PreflightContext(host, components.build_specs(host), is_running, is_trial=is_trial, has_served=served)
+    return PreflightContext(
+        host,
+        components.build_specs(host),
+        is_running,
+        is_trial=is_trial,
+        has_served=partial(has_served, host.directories.state_dir, text),
+        find_served=partial(find_served_cluster, host.directories.state_dir),
+    )
 
 
 def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:

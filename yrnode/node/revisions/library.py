@@ -21,6 +21,7 @@ from yrnode.node.revisions.installation import set_current_revision
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
 from yrnode.programs.known_secrets import KnownSecrets
+from yrnode.programs.saved_keys import save_keys
 from yrnode.store.revisions import list_old_revisions
 from yrnode.util import threads
 from yrnode.util.threads import Lane
@@ -67,7 +68,7 @@ class RevisionLibrary:
     def render_revisions(
         self, loaded: Mapping[str, LoadedRevision], current: str, renderer: Renderer | None = None
     ) -> RevisionSet:
-        """Render the loaded revisions, and list those that cannot be rendered. The call blocks."""
+        """Render the loaded revisions, list those that cannot be rendered, and save their keys. The call blocks."""
         renderer = renderer or self.renderer
         rendered = {}
         unavailable = {}
@@ -78,6 +79,9 @@ class RevisionLibrary:
                 self._secrets.add_secrets(revision.cluster, self.renderer.file, rendered[revision_id].specs, api_keys)
             except (UsageError, ValueError) as e:
                 unavailable[revision_id] = self._secrets(str(e).splitlines()[0])
+        for revision in sorted(loaded.values(), key=lambda each: each.revision.number):
+            if not revision.error:
+                save_keys(revision.cluster, renderer.state_dir, renderer.caller_env, revision.key_origin)
         usable = {name: found for name, found in loaded.items() if name in rendered or name == current}
         return RevisionSet(current, usable, rendered, unavailable)
 

@@ -26,10 +26,11 @@ from yrnode.model.rollout_target import GENERATED_KEY_SETTING
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
-from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.host import Host, KeyOrigin
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
+from yrnode.programs.saved_keys import load_node_keys
 from yrnode.programs.specs import build_specs, collect_client_keys, evaluate_engine_env
 
 
@@ -37,13 +38,14 @@ from yrnode.programs.specs import build_specs, collect_client_keys, evaluate_eng
 class LoadedRevision:
     """A revision with its parsed cluster file.
 
-    `engine_env`: after the scripts of `env_from`, or without them if there is an `error`.
+    `engine_env`: after the scripts of `env_from`. With an `error`, it may lack their variables.
     """
 
     revision: Revision
     cluster: Cluster
     engine_env: Mapping[str, str] = field(default_factory=dict)
     error: str = ""
+    key_origin: KeyOrigin = field(default_factory=KeyOrigin)
 
     def select_settings(self, current: LoadedRevision) -> RevisionSettings:
         """Return the settings that a rollout compares."""
@@ -129,17 +131,19 @@ class Renderer:
         env = environment.filter_environment(self.caller_env, engine=True)
         if errors := find_world_writable_files(*cluster.env_scripts):
             return LoadedRevision(revision, cluster, env, errors[0])
+        keys = load_node_keys(cluster, self.state_dir, self.caller_env, is_daemon=True)
         try:
-            return LoadedRevision(revision, cluster, evaluate_engine_env(cluster, cluster.env_from, env))
+            engine_env, origin = evaluate_engine_env(keys, self.node, cluster.env_from, env)
         except UsageError as e:
             return LoadedRevision(revision, cluster, env, e.lines[0])
+        return LoadedRevision(revision, cluster, engine_env, key_origin=origin)
 
     def create_host(self, loaded: LoadedRevision, current: Cluster) -> Host:
         cluster = merge_current_keys(loaded.cluster, current)
         own = cluster.nodes[self.node]
         nic = own.nic or find_interface(own.address)
         copied = find_copied_datasystem(cluster, self.caller_env)
-        return Host(cluster, self.node, self.caller_env, loaded.engine_env, nic, copied_datasystem=copied)
+        return Host(cluster, self.node, self.caller_env, loaded.engine_env, nic, copied, loaded.key_origin)
 
     def render_revision(
         self, loaded: LoadedRevision, current: LoadedRevision, others: Iterable[LoadedRevision] = ()

@@ -19,6 +19,7 @@ from yrnode.model.revision import FIRST_READING, Revision, find_reading, get_num
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rank_keys import load_with_keys
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.policy.cluster.replacements import choose_usable_replacements
@@ -157,9 +158,8 @@ class RevisionSync:
         if is_guessed and chosen == before.current and chosen in loaded:
             revision = self._copy_defaults(loaded[chosen].revision)
             if revision != loaded[chosen].revision:
-                cluster = await asyncio.to_thread(library.renderer.parse_revision, revision)
                 await asyncio.to_thread(library.files.save_text, revision)
-                loaded[chosen] = replace(loaded[chosen], revision=revision, cluster=cluster)
+                loaded[chosen] = await asyncio.to_thread(load_with_keys, library.renderer, revision)
         prepared = await library.prepare_revisions(chosen, loaded, unavailable)
         if prepared.current != chosen or not policy.should_make_current(chosen, before, is_stored=is_stored):
             library.use_revisions(prepared)
@@ -178,7 +178,7 @@ class RevisionSync:
             try:
                 if known is None or known.error:
                     revision = known.revision if known else await self._fetch_revision(revision_id)
-                    known = await asyncio.to_thread(self.library.renderer.load_revision, revision)
+                    known = await asyncio.to_thread(load_with_keys, self.library.renderer, revision)
                 loaded[revision_id] = known
             except UsageError as e:
                 problem = f"yrnode {__version__} cannot read it, and may need an upgrade: {e.lines[0]}"

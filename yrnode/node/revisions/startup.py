@@ -29,6 +29,7 @@ from yrnode.model.revision import FIRST_READING, Revision, RevisionCheck, list_h
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scripts
 from yrnode.node.revisions.installation import install_saved_revisions
 from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rank_keys import load_with_keys
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.revisions.security import had_first_format, keep_security
 from yrnode.node.state import NodeState
@@ -163,10 +164,11 @@ def load_revisions(local: LocalConfig) -> dict[str, LoadedRevision]:
     """Load the current revision, and those of the components that may run."""
     renderer = local.renderer
     files = RevisionFiles(local.renderer.state_dir)
-    loaded = {local.current.id: renderer.load_revision(local.current, None if local.saved.current else local.cluster)}
+    parsed = None if local.saved.current else local.cluster
+    loaded = {local.current.id: load_with_keys(renderer, local.current, parsed)}
     for revision in filter(None, map(files.load_text, set(local.saved.installed.values()) - loaded.keys())):
         with contextlib.suppress(UsageError):
-            loaded[revision.id] = renderer.load_revision(revision)
+            loaded[revision.id] = load_with_keys(renderer, revision)
     return loaded
 
 

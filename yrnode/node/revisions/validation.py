@@ -29,7 +29,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
-from yrnode.node.revisions.served_files import has_served
+from yrnode.node.revisions.served_files import find_served_cluster, has_served
 from yrnode.policy.components.cached_blocks import list_block_rollbacks
 from yrnode.policy.revisions.changed_weights import list_examined_groups
 from yrnode.policy.revisions.current import choose_current
@@ -140,7 +140,8 @@ class RevisionValidator:
             return None
         host = library.renderer.create_host(loaded, library.current.cluster)
         served = partial(has_served, library.renderer.state_dir, loaded.revision.text)
-        return PreflightContext(host, rendered.specs, node_running=True, has_served=served)
+        find_served = partial(find_served_cluster, library.renderer.state_dir)
+        return PreflightContext(host, rendered.specs, node_running=True, has_served=served, find_served=find_served)
 
     async def _check_flags(self, revision: str, specs: Iterable[ComponentSpec]) -> None:
         """Accept the revision, and then let the programs parse the changed command lines of the ranks 0."""

@@ -18,6 +18,9 @@ NAME = "entry"
 
 
 def check_entry(context: PreflightContext) -> Iterator[Finding]:
+    if names := [spec.name for spec in context.specs if f"--{API_KEY_FLAG}" in spec.argv]:
+        message = f"every user of this host can read the API key in the command line of {', '.join(names)}"
+        yield Finding.warning(NAME, message, advice=f"remove {API_KEY_FLAG}, and give the ranks {API_KEY_VARIABLE}")
     cluster = context.host.cluster
     router = cluster.router
     if router is None:
@@ -29,9 +32,6 @@ def check_entry(context: PreflightContext) -> Iterator[Finding]:
         yield Finding.warning(NAME, OPEN_ENTRY, advice=f"{ADD_RELAY}, {advice}" if lacks_relay else advice)
     if not router.is_open and context.host.node in router.all_nodes:
         yield from _check_config_files(context)
-    if names := [spec.name for spec in context.specs if f"--{API_KEY_FLAG}" in spec.argv]:
-        message = f"every user of this host can read the API key in the command line of {', '.join(names)}"
-        yield Finding.warning(NAME, message, advice=f"remove {API_KEY_FLAG}, and give the ranks {API_KEY_VARIABLE}")
 
 
 def may_have_client_key(cluster: Cluster, engine_env: Mapping[str, str]) -> bool:

@@ -157,6 +157,8 @@ class PreflightContext:
     """Gets the NPUs that a check has read, so that the driver's tool need not run again to show them."""
     has_served: Callable[[str], bool] = field(default=lambda _: False)
     """Whether a rollout target has been ready with this cluster file. It reads files."""
+    find_served: Callable[[str], Cluster | None] = field(default=lambda _: None)
+    """Returns the cluster with which a rollout target was last ready. It reads files."""
 
     def refuse(self, target: str, name: str, message: str, advice: str) -> Finding:
         """Return a blocker for settings with which the target could start, but would do harm.

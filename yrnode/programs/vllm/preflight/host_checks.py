@@ -8,6 +8,7 @@ from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, 
 from yrnode.programs.base.preflight.parallel import QUICK_TIMEOUT_S, run_concurrently
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.preflight import (
+    api_keys,
     ascend_versions,
     config_files,
     fast_recovery,
@@ -41,6 +42,7 @@ def list_checks(stage: Stage) -> Checks:
                 rank_network.HCCL: rank_network.check_hccl_ports,
                 rank_network.MOONCAKE: rank_network.check_mooncake_ports,
                 rank_devices.NAME: rank_devices.check_rank_devices,
+                api_keys.NAME: api_keys.check_api_keys,
                 config_files.NAME: config_files.check_config_files,
                 rank_servers.ADDRESS: rank_servers.check_listen_addresses,
                 rank_servers.METRICS: rank_servers.check_metrics,
@@ -81,6 +83,7 @@ def list_checks(stage: Stage) -> Checks:
                 "NPUs": npus.check_npus,
                 "NPU links": npus.check_npu_links,
                 known_faults.NAME: known_faults.check_known_faults,
+                api_keys.NAME: api_keys.check_api_keys,
             }
         case Stage.QUERY:
             from yrnode.programs.vllm.preflight import (

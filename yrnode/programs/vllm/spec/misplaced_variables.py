@@ -9,19 +9,15 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.environment import locate_variable
 from yrnode.programs.base.spec.host import Host
 
-_API_KEY = "VLLM_API_KEY"
 _VLLM_PORT = "VLLM_PORT"
 _NIXL_TIMEOUT = "VLLM_NIXL_ABORT_REQUEST_TIMEOUT"
 _MOONCAKE_TIMEOUT = "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT"
 
 
 def describe_ignored_variables(_: Host, specs: Collection[ComponentSpec]) -> list[str]:
-    lines = []
     if any(map(_has_only_nixl_timeout, specs)):
-        lines.append(f"{_NIXL_TIMEOUT} has no effect on Mooncake; set {_MOONCAKE_TIMEOUT} to the same value")
-    if any(spec.group and spec.env.get(_API_KEY) == "" and "--api-key" not in spec.argv for spec in specs):
-        lines.append(f"{_API_KEY} is empty, so ranks accept requests without a key; set it in a script of env_from")
-    return lines
+        return [f"{_NIXL_TIMEOUT} has no effect on Mooncake; set {_MOONCAKE_TIMEOUT} to the same value"]
+    return []
 
 
 def _has_only_nixl_timeout(spec: ComponentSpec) -> bool:
