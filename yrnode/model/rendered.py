@@ -68,8 +68,8 @@ class RenderedRevision:
     closed_targets: frozenset[str] = frozenset()
     """The targets that get `Revision.generated_key`."""
     has_certificates: bool = False
-    is_secured: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""
+    is_secured: bool = False
     error: str = ""
     """Why the targets that use the scripts of `env_from` cannot start from it here."""
     spares: SpareSettings = field(default_factory=SpareSettings)
