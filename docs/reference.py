@@ -88,7 +88,7 @@ cluster: example
 nodes: {n0: {address: 127.0.0.1}, n1: {address: 127.0.0.2}, n2: {address: 127.0.0.3}}
 etcd: {nodes: [n0, n1, n2]}
 groups:
-  serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true}, kv_connector: {ascend_store: {}}}
+  serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true, api-key: k}, kv_connector: {ascend_store: {}}}
   other: {ranks: {n1: 1}, model: other}
   decode: {ranks: {n2: 1}, model: m}
 services: {s: {nodes: [n0], argv: [s], check: "tcp://127.0.0.1:9000"}}

@@ -13,6 +13,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.process.python_command",
     "yrnode.programs.relay.program",  # with a filtered environment
     "yrnode.deploy.hosts.machine",  # in isolated mode
+    "yrnode.deploy.hosts.certificate_copies",  # in isolated mode
     "yrnode.deploy.ssh.wheels",  # in isolated mode
     "yrnode.deploy.on_host.datasystem",  # in isolated mode
     "yrnode.deploy.agent.stale_mounts",  # in isolated mode
@@ -24,7 +25,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.injected.standby.standby_template",
     "yrnode.importer.proof.intended",
 }
-"""Only the first seven start the interpreter. The others use its path to find programs, show it or compare it."""
+"""Only the first eight start the interpreter. The others use its path to find programs, show it or compare it."""
 
 
 def own_interpreter(source: str) -> Iterator[int]:

@@ -20,7 +20,8 @@ def find_unknown_commands(text: str) -> list[str]:
     unknown = []
     for line in list_code_lines(text):
         for name, rest in _COMMAND.findall(line):
-            if name == "help":
+            # Their arguments are not options of yrnode.
+            if name in ("help", "etcdctl"):
                 continue
             if name not in COMMANDS:
                 unknown.append(f"yrnode {name}")

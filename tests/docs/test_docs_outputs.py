@@ -31,7 +31,7 @@ def list_product_tables():
         status_tables.build_weight_table(status),
         status_tables.build_check_table({}),
     )
-    others = cache.RATE_TITLES, incidents.TITLES, request_text.ATTEMPT_TITLES, starts.TITLES
+    others = cache.RATE_TITLES, incidents.TITLES, request_text.ATTEMPT_TITLES, request_text.KEY_TITLES, starts.TITLES
     return [*(table.columns for table in tables), *others]
 
 

@@ -52,7 +52,8 @@ def test_the_answers_of_a_node_with_a_start_an_incident_and_a_pending_rollout_ma
 
 
 def test_every_command_has_a_described_output():
-    assert {subject.split()[0] for subject in COMMAND_OUTPUTS} - {"error"} == COMMANDS.keys() - {"run"}
+    # `etcdctl` prints the output of another program.
+    assert {subject.split()[0] for subject in COMMAND_OUTPUTS} - {"error"} == COMMANDS.keys() - {"run", "etcdctl"}
 
 
 def test_every_key_has_a_meaning():

@@ -66,7 +66,7 @@ def test_no_key_is_generated(init, words, keys):
 
 @pytest.mark.parametrize("sources", ["", "env_from: [/dev/null]\n", "env_from:\n  - /dev/null\n  - A: echo a\n"])
 def test_a_role_without_a_key_gets_that_of_the_other(tmp_path, sources):
-    other = "  b: {ranks: {n0: 1}, model: /n, port: 7000, devices: {n0: [1]}, args: {api-key: \"it's own\"}}\n"
+    other = '  b: {ranks: {n0: 1}, model: /n, port: 7000, devices: {n0: [1]}, args: {api-key: "it\'s own"}}\n'
     file = tmp_path / "pd.yaml"
     file.write_text(add_key(HEAD + sources + GROUP + other, file)[0])
     cluster = read_cluster_file(file).cluster

@@ -67,7 +67,7 @@ class WorkerProcess(subprocess.Popen[Any]):
             _trace(_DETACH, self.pid)
         except OSError:
             self.kill()
-            self.communicate()
+            self.wait()
             raise
 
 

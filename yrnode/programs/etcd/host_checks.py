@@ -78,9 +78,7 @@ def check_etcd_access(context: PreflightContext) -> list[Finding]:
 def evaluate_etcd_settings(cluster: Cluster, *, is_on_node: bool = False) -> Finding:
     """Report which hosts can access etcd. This works on any host, but only a node has the cluster's mark."""
     if isinstance(cluster.etcd.tls, DefaultTls) and not is_on_node:
-        return Finding.ok(
-            ACCESS, f"with a client certificate in a new cluster; an old one needs `{SECURE_COMMAND}`"
-        )
+        return Finding.ok(ACCESS, f"with a client certificate in a new cluster; an old one needs `{SECURE_COMMAND}`")
     command = INSTALL_COMMAND if cluster.is_secured else SECURE_COMMAND
     if cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None:
         return Finding.ok(ACCESS, "with a client certificate")
