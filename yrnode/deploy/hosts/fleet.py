@@ -17,7 +17,8 @@ MAX_PARALLEL = 64
 
 
 class Named(Protocol):
-    name: str
+    @property
+    def name(self) -> str: ...
 
 
 H = TypeVar("H", bound=Named)
