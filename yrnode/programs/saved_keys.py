@@ -95,18 +95,24 @@ def save_keys(cluster: Cluster, state_dir: Path, caller_env: Mapping[str, str], 
     """Save the keys with which the daemon has loaded a revision. A failure is reported as that of any saved file."""
     keys = load_node_keys(cluster, state_dir, caller_env, is_daemon=True).add_variables(origin.variables)
     file = SavedFile(state_dir / FILE, SavedKeys)
-    if keys != (file.load() or SavedKeys()):
+    # Delete in 0.8.0: the file without keys, which tells `add_running_keys` that the upgrade is over.
+    if keys != (file.load() or (SavedKeys() if cluster.is_secured else None)):
         with contextlib.suppress(OSError):
             file.write(keys)
 
 
 def add_running_keys(keys: NodeKeys, node: str, env: Mapping[str, str]) -> NodeKeys:
-    """Add the variables of a running rank that would get no key from `env`. Delete in 0.8.0: 0.6.0 saved none."""
+    """Add the variables of a running rank that would get no key from `env`. Delete in 0.8.0: 0.6.0 saved none.
+
+    This is only for the first start after the upgrade. Later, a rank may have the key of another revision.
+    """
     cluster = keys.cluster
-    if cluster.is_secured or not cluster.env_from or keys.saved.of_scripts:
+    if cluster.is_secured or not cluster.env_from:
         return keys
     for server in layout.list_node_servers(cluster, node):
         state_dir = layout.get_node_directories(cluster, node).state_dir
+        if os.path.exists(state_dir / FILE):
+            break
         if list_rank_keys(cluster, cluster.groups[server.group], env, server):
             continue
         running = instance_token.scan_marked_processes(f"{cluster.cluster}/{node}/{server.name}/", state_dir)
