@@ -117,6 +117,13 @@ def test_a_model_that_has_served_without_a_key_blocks_no_change(load, before, is
     assert finding.blocks_start is is_refused
 
 
+def test_a_model_that_loses_the_script_with_its_key_was_not_open(load):
+    served = load(script="export VLLM_API_KEY=a\n", groups={"b": {}}).cluster
+    host = load(groups={"b": {"args": {"api-key": "b"}}})
+    (finding,) = check_api_keys(PreflightContext(host, (), find_served=lambda _: served))
+    assert finding.blocks_start
+
+
 def test_a_relay_needs_the_keys_of_the_groups_on_other_nodes(load):
     nodes = {"n0": {"address": "10.0.0.1"}, "n1": {"address": "10.0.0.2"}}
     settings = {"a": {"ranks": {"n1": 1}, "devices": {}}, "nodes": nodes, "script": "export VLLM_API_KEY=\n"}

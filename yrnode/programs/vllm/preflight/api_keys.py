@@ -52,6 +52,9 @@ def _was_open(context: PreflightContext, name: str) -> bool:
     served = context.find_served(name)
     if served is None or name not in served.groups:
         return False
+    if any(source not in context.host.cluster.env_from for source in served.env_from):
+        # The removed entry may have set the key.
+        return False
     old, new = served.groups[name], context.host.cluster.groups[name]
     is_same_model = collect_served_names(old) == collect_served_names(new)
     return is_same_model and not list_rank_keys(served, old, context.host.engine_env)
