@@ -78,6 +78,13 @@ def test_ranks_with_a_key_get_no_generated_one(tmp_path, changes):
     assert not generates_key(compare(StoredNode(tmp_path, store({}), script=KEY), VALID, changes))
 
 
+def test_the_generated_key_restarts_no_group_that_unsets_it(tmp_path):
+    opened = SECOND_MODEL | {"groups.other.unset": ["VLLM_API_KEY"]}
+    sync = StoredNode(tmp_path, replace(store(opened), generated_key="generated")).open_sync()
+    revisions = sync.node_state.revisions
+    assert revisions.rendered[revisions.current].closed_targets == {"serve", "router"}
+
+
 def test_a_local_apply_keeps_the_key_of_a_cluster_with_named_keys(tmp_path):
     node = StoredNode(tmp_path, store({}), script="export VLLM_API_KEY=key-a\n")
     node.file.write_text(store({"env_from": REMOVED}).text)

@@ -15,6 +15,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING, HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.programs.vllm.spec.block_format import compute_block_format
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 
@@ -55,7 +56,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     if layout.hands_off(cluster, name):
         # Ranks that have started for another router may lack the hook, and have not proved it.
         settings[HANDOFF_SETTING] = True
-    if cluster.generated_key and not any(collect_api_keys(cluster, group)):
+    if cluster.generated_key and API_KEY_VARIABLE not in group.unset and not any(collect_api_keys(cluster, group)):
         settings[GENERATED_KEY_SETTING] = True
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
