@@ -28,7 +28,7 @@ from yrnode.model.revision import Revision, get_number, list_hashes, name_revisi
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
-from yrnode.node.revisions.security import keep_security
+from yrnode.node.revisions.security import keep_generated_key, keep_security
 from yrnode.node.revisions.startup import keep_reading
 from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
@@ -156,13 +156,15 @@ def read_file_as_applied(args: argparse.Namespace) -> ClusterFile:
     """Read the cluster file as this node has applied its text, or would apply it. Raises UsageError."""
     found = _read_with_applied_reading(args)
     with contextlib.suppress(OSError, UsageError):
-        return threads.call_with_timeout(lambda: _add_current_seeds(found, args.node), _SEEDS_TIMEOUT_S) or found
+        return threads.call_with_timeout(lambda: _add_current_values(found, args.node), _SEEDS_TIMEOUT_S) or found
     return found
 
 
-def _add_current_seeds(found: ClusterFile, node: str | None) -> ClusterFile:
-    """Add the hash seeds if the text is that of the current revision. `apply` chooses those of any other text."""
-    files = RevisionFiles(get_node_directories(found.cluster, identify_node(found.cluster, node)).state_dir)
+def _add_current_values(found: ClusterFile, node: str | None) -> ClusterFile:
+    """Add the generated key, and the hash seeds of the current text. `apply` chooses those of any other text."""
+    state_dir = get_node_directories(found.cluster, identify_node(found.cluster, node)).state_dir
+    found = replace(found, cluster=keep_generated_key(found.cluster, state_dir))
+    files = RevisionFiles(state_dir)
     current = files.load_text(files.load_state().current)
     if current is None or current.text != found.text:
         return found

@@ -85,6 +85,13 @@ def test_the_generated_key_restarts_no_group_that_unsets_it(tmp_path):
     assert revisions.rendered[revisions.current].closed_targets == {"serve", "router"}
 
 
+def test_the_commands_that_read_the_file_know_the_generated_key(tmp_path):
+    node = StoredNode(tmp_path, replace(store({}), generated_key="0123456789abcdef"))
+    rendered = node.call("render").stdout
+    assert "VLLM_API_KEY" in rendered
+    assert "0123456789abcdef" not in rendered
+
+
 def test_a_local_apply_keeps_the_key_of_a_cluster_with_named_keys(tmp_path):
     node = StoredNode(tmp_path, store({}), script="export VLLM_API_KEY=key-a\n")
     node.file.write_text(store({"env_from": REMOVED}).text)

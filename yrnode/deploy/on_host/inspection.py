@@ -30,6 +30,7 @@ from yrnode.model.revision import RELAY_READING, Revision
 from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.security import keep_generated_key
 from yrnode.node.revisions.startup import find_local_config, keep_reading
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 from yrnode.programs.base.preflight import ports
@@ -158,7 +159,9 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     node = request.node
     reject_other_host(file.cluster, node)
     state_dir = get_node_directories(file.cluster, node).state_dir
-    cluster = file.cluster if request.is_draft else keep_reading(file, state_dir).cluster
+    cluster = (
+        file.cluster if request.is_draft else keep_generated_key(keep_reading(file, state_dir).cluster, state_dir)
+    )
     cluster = secure_for_host(cluster) if request.is_secured else cluster
     is_unmounted = request.is_in_image and not (cluster.restarts.compile_dir or state_dir).exists()
     daemon = find_daemon_process(state_dir, may_be_hidden=request.is_draft or request.is_beside_daemon)

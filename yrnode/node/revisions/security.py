@@ -1,4 +1,4 @@
-"""Find out whether the cluster of a node is secured (`Revision.is_secured`). The calls block."""
+"""Give a cluster file what every revision of the node inherits: `is_secured` and `generated_key`. The calls block."""
 
 from __future__ import annotations
 
@@ -32,6 +32,13 @@ def keep_security(found: ClusterFile, state_dir: Path) -> ClusterFile:
     return (
         found if files.has_had_revision() and lacks_default_certificates(secured) else replace(found, cluster=secured)
     )
+
+
+def keep_generated_key(cluster: Cluster, state_dir: Path) -> Cluster:
+    """Return the cluster with the generated key of the node's current revision. Raises OSError."""
+    files = RevisionFiles(state_dir)
+    current = files.load_text(files.load_state().current)
+    return cluster.with_generated_key(current.generated_key) if current else cluster
 
 
 def lacks_default_certificates(cluster: Cluster) -> bool:
