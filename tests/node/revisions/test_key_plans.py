@@ -85,6 +85,18 @@ def test_the_generated_key_restarts_no_group_that_unsets_it(tmp_path):
     assert revisions.rendered[revisions.current].closed_targets == {"serve", "router"}
 
 
+def test_a_new_model_gets_no_generated_key_that_would_close_an_open_one(tmp_path):
+    mixed = with_keys("a") | SECOND_MODEL
+    third = {
+        "groups.new": {"ranks": {"c": 1}, "port": 8003, "model": "/o"},
+        "router.groups": ["serve", "other", "new"],
+    }
+    node = StoredNode(tmp_path, store(mixed))
+    with pytest.raises(UsageError, match="new needs an API key, and a generated one would also close other"):
+        compare(node, VALID, mixed | third)
+    assert generates_key(compare(node, VALID, mixed | third | {"groups.other.unset": ["VLLM_API_KEY"]}))
+
+
 def test_the_commands_that_read_the_file_know_the_generated_key(tmp_path):
     node = StoredNode(tmp_path, replace(store({}), generated_key="0123456789abcdef"))
     rendered = node.call("render").stdout

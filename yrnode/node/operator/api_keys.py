@@ -72,6 +72,10 @@ def keep_closed(
     # A model that is open beside one with a key may have clients without a key.
     if new.revision.generated_key or not (closable - set(was_open) if has_key else closable):
         return new
+    if has_key and (in_use := sorted(closable.intersection(was_open))):
+        keyless = shorten_names(sorted(closable - set(was_open)))
+        problem = f"{keyless} needs an API key, and a generated one would also close {shorten_names(in_use)}"
+        raise UsageError(f"{file}: {problem}; set a key, or unset: [{API_KEY_VARIABLE}] in each open group")
     key = secrets.token_hex(24)
     revision = replace(new.revision, generated_key=key)
     return replace(new, revision=revision, cluster=new.cluster.with_generated_key(key))
