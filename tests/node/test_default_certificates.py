@@ -22,6 +22,9 @@ from tests.support.node import BIN, RunningNode, manage, yrnode
 from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.waiting import scale
+from yrnode.model.named_key import NamedKey
+from yrnode.store import codec
+from yrnode.store.keys import ClusterKeys
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
 
@@ -129,3 +132,15 @@ def test_an_etcd_without_certificates_rejects_requests_for_another_host():
                 answer = call.getresponse()
                 # a browser sends the request of a foreign page, but does not let the page read the response
                 assert (answer.status, answer.getheader("Access-Control-Allow-Origin")) == (code, None)
+
+
+def test_a_single_node_takes_no_named_key_from_its_etcd():
+    """Before `--secure`, every user of its host could write one."""
+    file = node_file(1).changed(DEFAULT_SECURITY)
+    with yrnode(file, ready=True) as node:
+        run_etcdctl(
+            node, "put", ClusterKeys(file["cluster"]).named_keys + "0" * 64, codec.encode(NamedKey("x")).decode()
+        )
+        # The daemon has read the key when it has read this later change.
+        apply_changes(node, {"restarts.max_delay": "7s"})
+        assert "no named keys" in run_command(node, "keys", "list")

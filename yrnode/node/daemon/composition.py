@@ -64,7 +64,7 @@ from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.ranks.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
-from yrnode.node.revisions.revision_sync import RevisionSync, keeps_keys_in_etcd
+from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.node.routing import ended_peers, replica_watch
 from yrnode.node.routing.relay_link import RelayLink
@@ -183,7 +183,7 @@ def build_node(
     etcd_monitor = _start_cluster_monitors(node, finder)
     groups = _build_coordinator(node, version)
     revisions = _build_revision_sync(node, groups)
-    named_keys = _build_key_sync(node, groups.registrar)
+    named_keys = _build_key_sync(node, revisions, groups.registrar)
 
     certificates = list_certificate_files(cluster, state.node_name)
     metrics = Metrics(state.node_name, version, lambda: state.create_snapshot(time.monotonic()), certificates)
@@ -341,9 +341,9 @@ def _build_revision_sync(node: _Node, groups: GroupCoordinator) -> RevisionSync:
     )
 
 
-def _build_key_sync(node: _Node, registrar: NodeRegistrar) -> KeySync:
+def _build_key_sync(node: _Node, revisions: RevisionSync, registrar: NodeRegistrar) -> KeySync:
     def trusts_etcd() -> bool:
-        return keeps_keys_in_etcd(node.library.current.cluster)
+        return revisions.trusts_etcd
 
     publish = registrar.publish_relay_keys
     return node.add_part(KeySync(node.store, node.keys, node.state, node.persisted_state, trusts_etcd, publish))

@@ -16,7 +16,7 @@ from yrnode.model.revision import Revision
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.node.revisions.file_keys import compare_keys
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
-from yrnode.node.revisions.revision_sync import keeps_keys_in_etcd
+from yrnode.node.revisions.revision_sync import is_etcd_trusted
 from yrnode.programs.specs import collect_client_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 
@@ -92,6 +92,6 @@ def list_key_warnings(
     """Yield the lines of a plan about API keys. `known`: the earlier revisions, oldest first."""
     if new.revision.generated_key != current.revision.generated_key:
         yield "the ranks without an API key get a generated one, which closes their ports with their rollout"
-        if keeps_keys_in_etcd(new.cluster) and not new.cluster.etcd.is_protected:
+        if is_etcd_trusted(new.cluster) and not new.cluster.etcd.is_protected:
             yield f"{WARNING_MARK}every client of this etcd can read that key; give etcd certificates"
     yield from compare_keys(renderer, current.cluster, new.cluster, known, (current, new))

@@ -36,7 +36,7 @@ from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
-from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem, keeps_keys_in_etcd
+from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem, is_etcd_trusted
 from yrnode.policy.components.etcd_nodes import STOP_ADVICE
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
@@ -111,7 +111,7 @@ async def apply_revision(
             new = await asyncio.to_thread(
                 keep_closed, new, current, named_keys, request.file, is_rollback=bool(earlier)
             )
-        with_text = with_text and (keeps_keys_in_etcd(new.cluster) or not new.revision.generated_key)
+        with_text = with_text and (is_etcd_trusted(new.cluster) or not new.revision.generated_key)
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
         if has_other_values:
             _reject_mixed_versions(snapshot, new.cluster)

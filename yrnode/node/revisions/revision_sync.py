@@ -64,13 +64,7 @@ class RevisionSync:
 
     @property
     def trusts_etcd(self) -> bool:
-        """Whether this node takes the texts of revisions from etcd.
-
-        A single node has applied all revisions itself, and every user of its host may have written to its etcd.
-        """
-        cluster = self.library.current.cluster
-        has_chosen_protection = cluster.etcd.is_protected and not cluster.has_own_certificates
-        return has_chosen_protection or bool(cluster.etcd.external) or not cluster.has_one_node
+        return is_etcd_trusted(self.library.current.cluster)
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Save the state of the revisions, and wake the task that loads them if needed. Each reconcile calls this."""
@@ -266,7 +260,7 @@ class RevisionSync:
                 self._seen_in_etcd[revision_id] = connection
 
     def _may_store(self, loaded: LoadedRevision) -> bool:
-        if loaded.revision.generated_key and not keeps_keys_in_etcd(self.library.current.cluster):
+        if loaded.revision.generated_key and not self.trusts_etcd:
             return False
         return not find_storage_problem(loaded.revision, loaded.cluster, self.library.current.cluster)
 
@@ -276,12 +270,13 @@ class RevisionSync:
         self.library.save_state()
 
 
-def keeps_keys_in_etcd(cluster: Cluster) -> bool:
-    """Whether etcd gets the generated API key, and is a source of named keys.
+def is_etcd_trusted(cluster: Cluster) -> bool:
+    """Whether etcd is a source of revisions and named keys, and gets the generated API key.
 
-    A single node needs neither, and every user of its host can use an etcd without certificates.
+    A single node has all of them itself, and every user of its host may have used its etcd, also before `--secure`.
     """
-    return cluster.etcd.is_protected or bool(cluster.etcd.external) or not cluster.has_one_node
+    has_chosen_protection = cluster.etcd.is_protected and not cluster.has_own_certificates
+    return has_chosen_protection or bool(cluster.etcd.external) or not cluster.has_one_node
 
 
 def find_storage_problem(revision: Revision, cluster: Cluster, current: Cluster) -> str:
