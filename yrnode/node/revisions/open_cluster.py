@@ -1,18 +1,20 @@
 """Find out whether a node with an empty disk joins a cluster that runs without certificates.
 
 Its file is like that of a new cluster, which must not start without them. Only the other nodes show the difference.
+Any user of a node can answer without TLS, so that does not count while a member has it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 import time
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_etcd_client_url, is_loopback, list_etcd_nodes
 from yrnode.model.revision import CurrentRevision
-from yrnode.store.etcd_member import EtcdMemberClient
+from yrnode.store.etcd_member import TIMEOUT_S, EtcdMemberClient
 from yrnode.store.keys import ClusterKeys
 from yrnode.util.timing import run_with_timeout, wait_for_event
 
@@ -24,12 +26,30 @@ _ETCD_REQUEST = b"POST /v3/"
 
 def has_open_etcd(cluster: Cluster) -> bool:
     """Return whether an etcd without TLS has a revision of this cluster. `cluster`: without its mark. Blocks."""
-    return asyncio.run(_read_nodes(cluster))
+    return asyncio.run(_read_nodes(cluster)) and not asyncio.run(_has_member_with_tls(cluster))
 
 
 def find_open_cluster(cluster: Cluster, node: str) -> bool:
     """Wait for such an etcd, or for a daemon that calls this node's missing member without TLS. Blocks."""
-    return asyncio.run(_search(cluster, node))
+    return asyncio.run(_search(cluster, node)) and not asyncio.run(_has_member_with_tls(cluster))
+
+
+async def _has_member_with_tls(cluster: Cluster) -> bool:
+    # This node has no CA to verify with, and sends nothing.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+
+    async def has_tls(node: str) -> bool:
+        connecting = asyncio.open_connection(cluster.nodes[node].address, cluster.etcd.client_port, ssl=context)
+        try:
+            _, writer = await run_with_timeout(connecting, TIMEOUT_S)
+        except (OSError, asyncio.TimeoutError) as e:
+            # With TLS 1.2, the member rejects a client without a certificate during the handshake.
+            return isinstance(e, ssl.SSLError) and "ALERT" in str(e.reason)
+        writer.transport.abort()
+        return True
+
+    return any(await asyncio.gather(*map(has_tls, list_etcd_nodes(cluster))))
 
 
 async def _search(cluster: Cluster, node: str) -> bool:
