@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -17,9 +17,10 @@ from yrnode.config import layout
 from yrnode.config.arguments import list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.references import REFERENCE
-from yrnode.process import instance_token, process_table
+from yrnode.process import instance_token
 from yrnode.process.lock import is_node_locked
 from yrnode.programs.base.spec.host import KeyOrigin
+from yrnode.programs.known_secrets import read_environment
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE, list_rank_keys
 from yrnode.store.saved_file import SavedFile
 
@@ -117,15 +118,9 @@ def add_running_keys(keys: NodeKeys, node: str, env: Mapping[str, str]) -> NodeK
             continue
         running = instance_token.scan_marked_processes(f"{cluster.cluster}/{node}/{server.name}/", state_dir)
         for process in (process for processes in running.values() for process in processes):
-            if (variables := dict(_read_variables(process.pid))).get(API_KEY_VARIABLE):
+            if (variables := read_environment(process.pid)).get(API_KEY_VARIABLE):
                 return replace(keys, saved=keys.add_variables(keys.find_origin(variables).variables))
     return keys
-
-
-def _read_variables(pid: int) -> Iterator[tuple[str, str]]:
-    for entry in os.fsdecode(process_table.read_environment(pid)).split("\0"):
-        name, _, value = entry.partition("=")
-        yield name, value
 
 
 def _list_key_variables(cluster: Cluster) -> list[str]:

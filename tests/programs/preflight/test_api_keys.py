@@ -7,9 +7,9 @@ import pytest
 
 from tests.programs.conftest import CALLER, by_name
 from yrnode.config.load import load_cluster
-from yrnode.process import instance_token, process_table
+from yrnode.process import instance_token
 from yrnode.process.lock import lock_node
-from yrnode.programs import specs
+from yrnode.programs import saved_keys, specs
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.saved_keys import FILE, save_keys
 from yrnode.programs.vllm.preflight.api_keys import check_api_keys, find_key_problems
@@ -166,7 +166,7 @@ def test_only_a_rank_of_the_last_release_shows_a_lost_key(load, monkeypatch, is_
     if not is_upgrade:
         start(load(**settings))
     monkeypatch.setattr(instance_token, "scan_marked_processes", lambda *_: {"mark": [SimpleNamespace(pid=1)]})
-    monkeypatch.setattr(process_table, "read_environment", lambda _: b"VLLM_API_KEY=running\0")
+    monkeypatch.setattr(saved_keys, "read_environment", lambda _: {VARIABLE: "running"})
     host = load(**settings)
     assert (get_key(host), "has lost" in describe(host)) == (("running", True) if is_upgrade else (None, False))
 
