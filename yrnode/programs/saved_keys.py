@@ -69,7 +69,12 @@ class NodeKeys:
         lost = list(restored)
         if self._uses_daemon_key and not self.own_key and present.get(API_KEY_VARIABLE) == self.saved.of_daemon:
             lost.append(API_KEY_VARIABLE)
-        return KeyOrigin(present | restored, tuple(lost), bool(self.own_key) and not self._uses_daemon_key)
+        return KeyOrigin(
+            present | restored,
+            tuple(lost),
+            ignores_daemon_key=bool(self.own_key) and not self._uses_daemon_key,
+            has_daemon_key=bool(self.add_daemon_key({}).get(API_KEY_VARIABLE)),
+        )
 
     def add_variables(self, variables: Mapping[str, str]) -> SavedKeys:
         """Return what is saved once the daemon uses these variables for keys."""

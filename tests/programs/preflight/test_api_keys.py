@@ -7,10 +7,12 @@ import pytest
 
 from tests.programs.conftest import CALLER, by_name
 from yrnode.config.load import load_cluster
+from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.process import instance_token
 from yrnode.process.lock import lock_node
 from yrnode.programs import saved_keys, specs
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
+from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.saved_keys import FILE, save_keys
 from yrnode.programs.vllm.preflight.api_keys import check_api_keys, find_key_problems
 
@@ -221,3 +223,11 @@ def test_the_flag_stays_where_the_variable_would_leave_the_rank_open(load, tmp_p
     rust = {"args": {"api-key": "key"}, "env": {"VLLM_USE_RUST_FRONTEND": "1"}}
     for group in (overridden, rust):
         assert "--api-key" in by_name(load(group))["rank/a/0"].argv
+
+
+def test_a_node_without_the_key_of_the_other_daemons_differs(load):
+    def collect(own):
+        return collect_node_facts(PreflightContext(load(own=own), ()))
+
+    facts = {"n0": collect("secret"), "n1": collect("secret"), "n2": collect(None)}
+    assert list(find_odd_nodes(facts)) == [("n2", "the daemon's VLLM_API_KEY is unset, but set on n0, n1")]

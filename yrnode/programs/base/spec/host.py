@@ -21,6 +21,8 @@ class KeyOrigin:
     """Those that have no value any more, and got the one of an earlier start."""
     ignores_daemon_key: bool = False
     """yrnode's own environment has a key, but the node has run without it."""
+    has_daemon_key: bool = False
+    """`env_from` begins with the key of yrnode's own environment."""
 
 
 @dataclass(frozen=True)
