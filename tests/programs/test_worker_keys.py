@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import sysconfig
+import venv
 from dataclasses import replace
 from pathlib import Path
 
@@ -103,6 +105,19 @@ def test_check_says_whether_the_worker_is_open(tmp_path, monkeypatch, is_secured
     (found,) = check_worker_access(create_node(tmp_path, is_secured=is_secured, worker=worker, dscli=dscli))
     assert found.severity == severity
     assert text in found.line
+
+
+def test_the_datasystem_that_deploy_copies_gets_the_keys(tmp_path, monkeypatch):
+    monkeypatch.setattr(command.run_command, "__defaults__", (None, scale(30)))
+    home = tmp_path / "dscli-0123456789ab"
+    venv.create(home, symlinks=True)
+    packages = next(home.glob("lib/python*/site-packages"))
+    (packages / "installed.pth").write_text(sysconfig.get_path("platlib"))
+    code = (BIN / "dscli").read_text().partition("\n")[2]
+    (home / "bin/dscli").write_text(f"#!{home}/bin/python -I\n{code}")
+    (home / "bin/dscli").chmod(0o755)
+    (found,) = check_worker_access(create_node(tmp_path, dscli=home / "bin/dscli"))
+    assert found.severity == "good", found.line
 
 
 @pytest.mark.parametrize(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
+from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table
 from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.preflight.finding import Executable, Finding, PreflightContext
 from yrnode.programs.base.preflight.program_versions import check_version
+from yrnode.programs.base.spec.copied_datasystem import is_copy
 from yrnode.programs.datasystem import dscli_hook
 from yrnode.util.synced_files import replace_file
 
@@ -20,6 +23,17 @@ WITHOUT_KEYS = "its datasystem has no access keys, or bin.dscli is a wrapper tha
 def write_hook(directory: Path) -> None:
     """Write `dscli_hook.py` under the name that Python imports at its start."""
     replace_file(directory / "sitecustomize.py", Path(dscli_hook.__file__).read_bytes())
+
+
+def add_hook(spec: ComponentSpec, directory: Path) -> ComponentSpec:
+    """Let dscli load the hook in this directory.
+
+    The script that `deploy` writes would ignore PYTHONPATH, so its Python runs it. No other variable of Python's
+    reaches a worker.
+    """
+    python = (os.path.join(os.path.dirname(spec.argv[0]), "python"),) if is_copy(spec.argv[0]) else ()
+    env = {**spec.env, "PYTHONPATH": str(directory)}
+    return replace(spec, argv=(*python, *spec.argv), program_length=len(python) + spec.program_length, env=env)
 
 
 def has_key_flags(pid: int) -> bool:
@@ -43,7 +57,8 @@ def check_worker_access(context: PreflightContext) -> list[Finding]:
         return [_warn_of_open_worker("the cluster was created without access keys", "run yrnode deploy --secure")]
     with tempfile.TemporaryDirectory(prefix="yrnode-dscli-") as directory:
         write_hook(Path(directory))
-        env = {**worker.env, "PYTHONPATH": directory, dscli_hook.REPORT_VARIABLE: "1"}
+        worker = add_hook(worker, Path(directory))
+        env = {**worker.env, dscli_hook.REPORT_VARIABLE: "1"}
         return check_version(NAME, [Executable("bin.dscli", worker.program, env)], _evaluate_report)
 
 

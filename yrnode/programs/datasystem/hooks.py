@@ -20,7 +20,7 @@ from yrnode.programs.base.cache_client import CacheClientHooks
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import StartCondition
 from yrnode.programs.base.spec.memory import read_available_memory
-from yrnode.programs.datasystem.access_keys import write_hook
+from yrnode.programs.datasystem.access_keys import add_hook, write_hook
 from yrnode.programs.datasystem.worker_kv import ClientKeys
 from yrnode.programs.datasystem.worker_memory import find_retained_memory
 from yrnode.programs.datasystem.worker_spec import has_secondary_cache, list_etcd_ports, set_launcher_timeout
@@ -68,9 +68,7 @@ class WorkerHooks(CacheClientHooks):
         dscli would kill the worker at its own timeout, although yrnode may give the start more time.
         """
         spec = set_launcher_timeout(super().complete_spec(spec), UNLIMITED_S)
-        if find_cache_keys(spec.env) is None:
-            return spec
-        return replace(spec, env={**spec.env, "PYTHONPATH": str(spec.working_dir / _HOOK_DIRECTORY)})
+        return spec if find_cache_keys(spec.env) is None else add_hook(spec, spec.working_dir / _HOOK_DIRECTORY)
 
     async def maintain_instance(self, instance: Instance) -> None:
         """Limit how long the worker's connections to etcd may be silent.

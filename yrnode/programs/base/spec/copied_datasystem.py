@@ -44,6 +44,11 @@ def read_copy(program: str | Path) -> CopiedDatasystem | None:
     return None
 
 
+def is_copy(program: str) -> bool:
+    """Whether this is the `dscli` of a `CopiedDatasystem`. It reads no file."""
+    return _COPY.fullmatch(program) is not None
+
+
 def choose_copy(linked: CopiedDatasystem, interpreter: str) -> CopiedDatasystem:
     """Return `linked`, unless only other copies fit this Python, as for a revision with an earlier `bin.vllm`."""
     python = _find_versioned_name(interpreter) if interpreter else ""
