@@ -39,7 +39,7 @@ PORTS = {
     2380: ("etcd", NO_ETCD),
     18481: ("cache", REJECTED),
     8471: ("daemon", dict.fromkeys(REQUESTS["daemon"], REJECTED)),
-    8470: ("daemon", {"/status": 200, "/control/stop": 403}),
+    8470: ("daemon", {"/status": 200, "/control/stop": 405}),
 }
 """By port: how the stranger tries it, and what it gets if it reaches the port."""
 
@@ -92,6 +92,7 @@ def site(lab, tmp_path_factory):
 
 def test_the_printed_request_is_served(site):
     assert site.run_printed_request(site.output)["choices"]
+    assert "every host can" not in site.output
 
 
 @pytest.mark.parametrize("index", range(3))
