@@ -11,7 +11,7 @@ from tests.support.cluster_file import REMOVED
 from tests.support.relay import open_client, read_stream
 from tests.support.releases import VERSION_0_6_0
 from tests.support.revisions import apply_changes, run_command
-from tests.support.routed_node import VLLM_ROUTER, running, split, two_replicas
+from tests.support.routed_node import VLLM_ROUTER, connect_stages, running, split, two_replicas
 from tests.support.streams import CHAT, TEXT
 from tests.support.text_client import APIS, TextClient, build_body
 from tests.support.waiting import until
@@ -76,7 +76,7 @@ async def test_the_keys_of_a_list_need_no_relay():
     ["relay", "ascend-proxy", pytest.param("vllm-router", marks=pytest.mark.skipif(not VLLM_ROUTER, reason="none"))],
 )
 async def test_named_keys_and_the_single_key_share_nothing_in_prefill(kind):
-    with running(split({"api-key": KEYS[0]}, kind=kind)) as node:
+    with running(connect_stages(split({"api-key": KEYS[0]}, kind=kind))) as node:
         node.wait("the service", lambda: node.status()["service"]["state"] == "serving")
         added = [add_key(node, name) for name in "ab"]
         assert [each["warnings"] for each in added] == [[], []]
@@ -109,7 +109,7 @@ async def test_a_resumed_stream_stays_in_the_cache_of_its_key():
 
 async def test_the_processes_of_0_6_0_are_named_until_they_restart():
     """Delete in 0.8.0."""
-    with start_old_cluster(split({"api-key": KEYS}, kind="relay"), release=VERSION_0_6_0) as cluster:
+    with start_old_cluster(connect_stages(split({"api-key": KEYS}, kind="relay")), release=VERSION_0_6_0) as cluster:
         node = cluster["n0"]
         node.upgrade()
         node.wait("the problems", lambda: list_sharing(node) == {"router", "rank/p/0", "rank/d/0"})

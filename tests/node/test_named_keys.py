@@ -19,7 +19,7 @@ from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import etcd_url
 from tests.support.node import read_existing
 from tests.support.revisions import apply_changes, read_file, run_command
-from tests.support.routed_node import running, split, two_replicas
+from tests.support.routed_node import connect_stages, running, split, two_replicas
 from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import list_pending, start_old_cluster
 
@@ -187,7 +187,9 @@ def test_the_command_says_what_it_could_not_reach(tmp_path):
     [
         two_replicas,
         split,
-        lambda: split(kind="relay").changed({"groups.p.args.api-key": "of-p", "groups.d.args.api-key": "of-d"}),
+        lambda: connect_stages(split(kind="relay")).changed(
+            {"groups.p.args.api-key": "of-p", "groups.d.args.api-key": "of-d"}
+        ),
         pytest.param(lambda: two_replicas(kind="vllm-router"), marks=pytest.mark.release),
     ],
     ids=["proxy", "stages behind the proxy", "stages with two keys", "vllm-router"],

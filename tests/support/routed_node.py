@@ -52,6 +52,19 @@ def split(args: Mapping[str, Any] | None = None, *, cache: bool = False, **route
     return routed_file({"p": group, "d": group}, {"prefill": "p", "decode": "d", **router}, cache=cache)
 
 
+def connect_stages(file: ClusterFile) -> ClusterFile:
+    """Give the groups of `split` Mooncake's connector, which the relay's own handoff needs."""
+    port = free_everywhere(1, 2)
+    return file.changed(
+        {
+            "groups.p.role": "producer",
+            "groups.p.kv_connector.mooncake.kv_port": port,
+            "groups.d.role": "consumer",
+            "groups.d.kv_connector.mooncake.kv_port": port + 1,
+        }
+    )
+
+
 def two_replicas(**router: Any) -> ClusterFile:
     """The groups blue and green behind a router with these keys."""
     group = {"args": {"served-model-name": "demo", "fake-token-time": 0.05}}

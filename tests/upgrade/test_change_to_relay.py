@@ -7,11 +7,11 @@ from functools import partial
 
 import pytest
 
-from tests.support.cluster_file import REMOVED, free_everywhere
+from tests.support.cluster_file import REMOVED
 from tests.support.node import manage
 from tests.support.releases import LAST_RELEASE
 from tests.support.revisions import apply_changes, change_file, run_command
-from tests.support.routed_node import PROXY, VLLM_ROUTER, D, Node, P, running, split
+from tests.support.routed_node import PROXY, VLLM_ROUTER, D, Node, P, connect_stages, running, split
 from tests.support.several_routers import SeveralRouters, get_other
 from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import UpgradedMachine, start_old_cluster
@@ -73,15 +73,7 @@ def test_a_restart_of_the_router_and_a_drain_lose_no_request(nodes):
 
 def create_stages():
     """Decode dies of an ordinary prompt."""
-    port = free_everywhere(1, 2)
-    return split({"fake-decode-only": True}).changed(
-        {
-            "groups.p.role": "producer",
-            "groups.p.kv_connector.mooncake.kv_port": port,
-            "groups.d.role": "consumer",
-            "groups.d.kv_connector.mooncake.kv_port": port + 1,
-        }
-    )
+    return connect_stages(split({"fake-decode-only": True}))
 
 
 def assert_serves(node, kind):
