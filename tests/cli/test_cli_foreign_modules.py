@@ -43,6 +43,7 @@ ARGUMENTS = {
     "drill": ("drill", "kill", "nothing", "--yes", "--timeout", "1s"),
     "clean": ("clean",),
     "etcdctl": ("etcdctl", "version"),
+    "keys": ("keys", "list"),
     "collect": ("collect",),
     "apply": ("apply", "--dry-run"),
     "rollout": ("rollout", "--yes"),

@@ -125,7 +125,7 @@ def test_deploy_env_with_two_deployments(run_main) -> None:
         "client --token={}",
         'client --settings \'{{"api_key": "{}"}}\'',
         "git clone https://me:{}@192.0.2.1/x",
-        "vllm serve /n --port 8001 --api-key other {}",
+        "server --api-key other {}",
     ],
 )
 def test_no_note_has_a_secret(run_main, tmp_path: Path, line: str) -> None:

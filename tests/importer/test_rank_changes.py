@@ -105,7 +105,7 @@ def import_host(shell, changes):
 def launch_rank(spec, host):
     """Start it with the steps of the component's runner, and return the line that it prints."""
     view = SimpleNamespace(spec=spec, last_fault=None, restart_unit=spec.group)
-    state = SimpleNamespace(components={spec.name: view}, groups={})
+    state = SimpleNamespace(components={spec.name: view}, groups={}, cache_keys=None)
     hooks = RankHooks(spec.name, SimpleNamespace(node_state=state))
     owner = InstanceOwner("c/n0", host.directories.state_dir, host.directories.run_dir)
     spec.working_dir.mkdir(parents=True)

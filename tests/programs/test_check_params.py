@@ -18,8 +18,8 @@ NOT_DAEMON = {"deploy", "importer", "collect", "demo", "fake_vllm"}
 
 def list_example_checks():
     examples = [read_cluster_file(path).cluster for path in sorted((ROOT / "config").rglob("*.yaml"))]
-    # No example has a relay in front of another router.
-    for cluster in (*examples, load(1, {"router.relay": True}).cluster):
+    # No example has an API key, or a relay in front of another router.
+    for cluster in (*examples, load(1, {"router.relay": True, "env": {"VLLM_API_KEY": "a-key"}}).cluster):
         for node in cluster.nodes:
             for spec in specs.build_specs(specs.create_host(cluster, node, {}, scripts=())):
                 yield from ((spec.kind, check) for check in spec.checks if check.off_reason is None)

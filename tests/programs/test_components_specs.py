@@ -358,8 +358,8 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
         by_name(create_host(with_router("kind: command, argv: /bin/sh")))["router"],
     ]
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
-    # Only a rank with sleep mode or a relay, and a router with several models or of kind relay have those checks.
-    special = ("sleep", "models", "resume", "handoff", "release", "relay")
+    # Only a rank with sleep mode, a key or a relay, and a router with several models or of kind relay have these.
+    special = ("sleep", "keys", "models", "resume", "handoff", "release", "relay")
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
         kind: tuple(check.name for check in program.checks if check.name not in special)
         for kind, program in PROGRAMS.items()
@@ -404,7 +404,7 @@ def test_unknown_checks_are_rejected_on_every_node(create_host: HostOf) -> None:
             node.build_specs(create_host(text, name))
         assert e.value.lines == (
             "checks.rank.progres: there is no such check; use one of "
-            "rank.process, rank.processes, rank.health, rank.engine, rank.progress, rank.generate, "
+            "rank.process, rank.processes, rank.health, rank.engine, rank.progress, rank.generate, rank.keys, "
             "rank.sleep, rank.canary, rank.cache, rank.answers, rank.speed, rank.handoff, rank.release, "
             "rank.resume, rank.template",
             "checks.node.disk: there is no such check; use one of " + ", ".join(ALL_CHECKS),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -118,7 +119,7 @@ def test_render_reports_and_skips_missing_scripts(tmp_path, capsys: pytest.Captu
 
 
 def test_a_host_can_be_created_without_the_scripts_of_the_cluster_file(create_host: HostOf) -> None:
-    cluster = create_host(BASE).cluster.model_copy(update={"env_from": ("/nowhere.sh",)})
+    cluster = create_host(BASE).cluster.model_copy(update={"env_from": (Path("/nowhere.sh"),)})
     assert specs.create_host(cluster, "n0", CALLER, ()).engine_env["PATH"] == CALLER["PATH"]
 
 

@@ -262,7 +262,7 @@ async def test_the_metrics_have_1000_keys_from_two_processes_and_never_decrease(
     by_hash = {hash_key(key): {"name": name, "models": []} for key, name in keys.items()}
     async with relay_before_ranks(rank, processes=2) as relay:
         groups = {name: group("sk-of-the-cluster", model="tiny") for name in ("blue", "green")}
-        named_keys = {"by_hash": by_hash, "digest": "1", "changed_at": 0.0}
+        named_keys = {"by_hash": by_hash, "digest": "1", "sent_at": 0.0}
         await relay.publish(access=create_rules(groups), named_keys=named_keys)
         for count in (1, 2):
             await send_with_each_key()

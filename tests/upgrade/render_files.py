@@ -13,6 +13,8 @@ from yrnode.node.revisions.rendering import Renderer
 from yrnode.programs.specs import Host, build_specs
 
 ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
+NEW_KEYS = {"share_prefix_cache"}
+"""The last release does not have these."""
 
 
 def render_revision(directory, revision):
@@ -22,7 +24,8 @@ def render_revision(directory, revision):
         commands = {f"{s.name} on {host.node}": describe_command(s) for host in hosts for s in build_specs(host)}
     except UsageError as e:
         return {"error": e.lines}
-    return {"id": revision.id, "values": cluster.model_dump(mode="json"), "commands": commands}
+    values = cluster.model_dump(mode="json", exclude=NEW_KEYS)
+    return {"id": revision.id, "values": values, "commands": commands}
 
 
 def describe_command(spec):

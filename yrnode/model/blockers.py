@@ -53,7 +53,7 @@ PROTECTIVE = {
         ("etcd upgrade", "etcd downgrade"), "etcd does not support the step to the version of `bin.etcd`"
     ),
     "certificates": "a certificate is unusable, has expired, is not valid yet, or belongs to another node or CA",
-    "API key": "a key that was meant to be set is empty, is lost, or does not reach the ranks",
+    "rank keys": "an API key that was meant to be set is empty, is lost, or does not reach the ranks",
     "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
     "writable programs": "every user can change a program that root runs",
 }

@@ -145,7 +145,8 @@ def test_the_values_of_the_host_reach_the_master(init):
     block = 'export LD_LIBRARY_PATH="$(python -c "print(1)")/lib"\n' + META.replace("python3", '"$POOL_PYTHON"')
     cluster, notes = init(quote(MEMCACHE, block))
     service = cluster.services["meta-service"]
-    ((name, command),) = cluster.env_from[-1].items()
+    *_, commands, _key_script = cluster.env_from
+    ((name, command),) = commands.items()
     assert (service.argv[0], service.env["LD_LIBRARY_PATH"]) == ("python", f"${{{name}}}/lib")
     assert command == 'python -c "print(1)"'
     assert "the Python of vLLM is used" in notes

@@ -30,6 +30,7 @@ SWITCHES = (
     "--yes",
     "--dry-run",
     "--rollout",
+    "--secure",
     "--add-relay",  # Delete in 0.8.0.
     "--local",
     "--all",

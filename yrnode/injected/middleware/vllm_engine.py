@@ -218,8 +218,8 @@ def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
 
 def _read_transfer(request: Any) -> Mapping[str, Any] | None:
     """Return the `kv_transfer_params` of a sequence whose prompt comes from prefill, or None."""
-    params = (getattr(request.sampling_params, "extra_args", None) or {}).get("kv_transfer_params") or {}
-    return params if params.get("do_remote_prefill") else None
+    transfer = (getattr(request.sampling_params, "extra_args", None) or {}).get("kv_transfer_params") or {}
+    return transfer if transfer.get("do_remote_prefill") else None
 
 
 def _count_outputs(state: Any, meter: TokenMeter, transfer: Mapping[str, Any] | None) -> None:

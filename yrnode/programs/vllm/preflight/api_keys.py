@@ -19,7 +19,8 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.spec.api_key import API_KEY_FLAG, API_KEY_VARIABLE, find_key_flag, list_rank_keys
 from yrnode.programs.vllm.spec.config_file import find_file_args
 
-NAME = "API key"
+NAME = "rank keys"
+"""After "API key: ", the first word of a message would be redacted."""
 OPEN_MODELS = "open models"
 _ASSIGNMENT = re.compile(rf"(?m)^[^#\n]*(?<![\w$]){API_KEY_VARIABLE}=")
 _UNSET = re.compile(rf"(?m)^[^#\n]*\bunset\b.*\b{API_KEY_VARIABLE}\b")
