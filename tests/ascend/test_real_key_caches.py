@@ -53,7 +53,9 @@ async def hits(rank, client, path, body, metric=LOCAL):
 async def test_no_key_finds_the_prompt_of_another(lab):
     env = RANK_ENV | lab.quick_env | {"VLLM_ENABLE_RESPONSES_API_STORE": "1", "VLLM_SERVER_DEV_MODE": "1"}
     group = build_group(lab, {}, args={"api-key": KEYS}, env=env)
-    with relayed({"serve": group}, programs={"vllm": lab.vllm, "python": lab.python}, checks=CHECKS) as node:
+    programs = {"vllm": lab.vllm, "python": lab.python}
+    # `apply` takes a file with a secret only if etcd has certificates.
+    with relayed({"serve": group}, programs=programs, checks=CHECKS, network={"trusted": False}) as node:
         node.wait_ready(READY_S)
         async with open_client() as http:
             relay, direct = (

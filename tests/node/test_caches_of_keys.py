@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 
-from tests.support.cluster_file import REMOVED
+from tests.support.cluster_file import DEFAULT_SECURITY, RARE_TESTS, REMOVED
 from tests.support.relay import open_client, read_stream
 from tests.support.releases import VERSION_0_6_0
 from tests.support.revisions import apply_changes, run_command
@@ -20,6 +20,8 @@ from tests.upgrade.upgraded_node import list_pending, start_old_cluster
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 KEYS = ["key-of-the-first-team", "key-of-the-second-team"]
 HITS = "prefix_cache_hits_total"
+QUIET = {"checks": RARE_TESTS}
+"""The daemon's own test requests would count as hits."""
 
 
 def create_body(path, tokens=2):
@@ -56,7 +58,7 @@ def list_sharing(node):
 
 async def test_the_keys_of_a_list_need_no_relay():
     changes = {"router": REMOVED, "groups.green": REMOVED, "groups.blue.args.api-key": KEYS}
-    with running(two_replicas().changed(changes)) as node:
+    with running(two_replicas().changed(changes | QUIET | DEFAULT_SECURITY)) as node:
         async with open_client() as http:
             rank = connect_rank(http, node, "blue")
             for path in APIS:
@@ -76,7 +78,7 @@ async def test_the_keys_of_a_list_need_no_relay():
     ["relay", "ascend-proxy", pytest.param("vllm-router", marks=pytest.mark.skipif(not VLLM_ROUTER, reason="none"))],
 )
 async def test_named_keys_and_the_single_key_share_nothing_in_prefill(kind):
-    with running(connect_stages(split({"api-key": KEYS[0]}, kind=kind))) as node:
+    with running(connect_stages(split({"api-key": KEYS[0]}, kind=kind)).changed(QUIET)) as node:
         node.wait("the service", lambda: node.status()["service"]["state"] == "serving")
         added = [add_key(node, name) for name in "ab"]
         assert [each["warnings"] for each in added] == [[], []]
@@ -109,13 +111,15 @@ async def test_a_resumed_stream_stays_in_the_cache_of_its_key():
 
 async def test_the_processes_of_0_6_0_are_named_until_they_restart():
     """Delete in 0.8.0."""
-    with start_old_cluster(connect_stages(split({"api-key": KEYS}, kind="relay")), release=VERSION_0_6_0) as cluster:
+    file = connect_stages(split({"api-key": KEYS}, kind="relay")).changed(QUIET)
+    with start_old_cluster(file, release=VERSION_0_6_0) as cluster:
         node = cluster["n0"]
         node.upgrade()
         node.wait("the problems", lambda: list_sharing(node) == {"router", "rank/p/0", "rank/d/0"})
         assert list_pending(node) == []
         run_command(node, "restart", "router", "--node", "n0")
         node.wait("the new relay", lambda: list_sharing(node) == {"rank/p/0", "rank/d/0"})
+        node.wait("its start", lambda: node.component("router")["state"] == "ready")
         added = add_key(node, "a")
         assert "the prefix cache of p" in added["warnings"][0]
         assert "yrnode restart" in added["warnings"][0]

@@ -79,7 +79,7 @@ class TextClient:
                         if line.startswith(b"data: {"):
                             reply.add(json.loads(line[5:]))
                 else:
-                    reply.add(await response.json())
+                    reply.add(await response.json(content_type=None))
                     reply.is_complete = True
         except (aiohttp.ClientError, asyncio.TimeoutError) as error:
             reply.error = repr(error)

@@ -86,7 +86,7 @@ class UsageClient:
         """Assert that the log has the response's usage, and the cached tokens in any case. Return the counts."""
         text, logged = await self.send(path, body)
         prompt, cached, completion = read_usage(text)
-        assert logged == (prompt, logged[1] or 0 if cached is None else cached, completion)
+        assert logged == (prompt, logged[1] or 0 if cached is None else cached, completion), text[-600:]
         return logged
 
     async def assert_counts_of_api(self, path):

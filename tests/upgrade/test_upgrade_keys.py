@@ -45,7 +45,7 @@ def test_a_key_whose_file_has_vanished_before_the_upgrade_is_kept(tmp_path):
 
 def test_an_open_model_beside_one_with_a_key_stays_open_and_blocks_no_change(tmp_path):
     (tmp_path / "key.sh").write_text(f"export KEY_OF_B={KEY}\n")
-    with_key = {"model": "b", "env": {"VLLM_API_KEY": "${KEY_OF_B}"}}
+    with_key = {"model": "b", "args": {}, "env": {"VLLM_API_KEY": "${KEY_OF_B}"}}
     file = routed_file({"a": {}, "b": with_key}, RELAY | {"groups": ["a", "b"]})
     with start_old_cluster(file.changed({"router.guard": True, "env_from": [tmp_path / "key.sh"]})) as cluster:
         node = cluster["n0"]

@@ -99,7 +99,7 @@ class Replay:
             async with aclosing(outputs):
                 async for output in outputs:
                     if self._outputs:
-                        for replayed in self._take_earlier_outputs():
+                        for replayed in self._take_earlier_outputs(output):
                             yield replayed
                             # A long replay must not stall the other streams.
                             await asyncio.sleep(0)
@@ -117,16 +117,21 @@ class Replay:
             if not self.journal.refusal:
                 raise
 
-    def _take_earlier_outputs(self) -> list[Any]:
+    def _take_earlier_outputs(self, first: Any) -> list[Any]:
+        """Return them with the cache counts of the engine's first output, because vLLM's `usage` has the earliest."""
         if switch.is_off():
             self.journal.refusal = _TURNED_OFF
         earlier, self._outputs = self._outputs, []
-        return [output for output in earlier if output]
+        outputs = [output for output in earlier if output]
+        with switch.turning_off_at_errors():
+            for output in outputs:
+                _copy_cache_counts(first, output)
+        return outputs
 
     def _record(self, output: Any) -> None:
         journal = self.journal
         if journal.earlier_tokens:
-            _limit_cache_counts(output)
+            _copy_cache_counts(output, output)
         for step in output.outputs:
             # vLLM reports a preemption like a stop string of the client.
             is_preempted = step.stop_reason == preemption.STOP_REASON and step.stop_reason not in self._stop_strings
@@ -146,14 +151,14 @@ def _extend_prompt(request: Any, tokens: list[int]) -> None:
         request.prompt_is_token_ids = request.prompt_is_token_ids + [True] * len(tokens)
 
 
-def _limit_cache_counts(output: Any) -> None:
-    """Cap an output's counts of cached tokens at the length of the client's prompt.
+def _copy_cache_counts(source: Any, output: Any) -> None:
+    """Give an output the source's counts of cached tokens, capped at the length of the client's prompt.
 
     The engine counts the earlier tokens as a part of the prompt, but the client does not.
     """
     left = len(output.prompt_token_ids)
     for name in CACHE_COUNTS:
-        if count := getattr(output, name, None):
+        if count := getattr(source, name, None):
             setattr(output, name, min(count, left))
             left -= min(count, left)
 
