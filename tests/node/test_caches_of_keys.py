@@ -128,5 +128,5 @@ async def test_the_processes_of_0_6_0_are_named_until_they_restart():
             assert hits == [False] * 3 + [True] * 3
         run_command(node, "restart", "p")
         node.wait("the new rank", lambda: list_sharing(node) == {"rank/d/0"})
-        apply_changes(node, {"share_prefix_cache": True})
+        run_command(node, "restart", "d")
         node.wait("no problem", lambda: not list_sharing(node))
