@@ -106,13 +106,14 @@ async def test_both_stages_and_the_external_cache_separate_keys_through_an_upgra
     env = {"VLLM_SERVER_DEV_MODE": "1"}
     with running_stages(lab, tmp_path, has_store=True, env=env, kind=OldNode, **keys) as node:
         node.upgrade()
-        node.wait("the problems", lambda: list_sharing_groups(node) == set(order))
+        node.wait("the problems", lambda: list_sharing(node) == {"router", *map(name_rank, order)})
         assert "no change" in run_command(node, "apply", "--rollout")
+        restart(node, "router", "router")
         async with open_client() as http:
             for at, group in enumerate(order, start=1):
-                restart(node, group)
+                restart(node, group, name_rank(group))
                 await assert_that_stages_separate(node, http, old=order[at:])
-                assert list_sharing_groups(node) == set(order[at:])
+                node.wait("the problems", lambda old=order[at:]: list_sharing(node) == set(map(name_rank, old)))
 
 
 class OldNode(UpgradedNode, RelayedNode):
@@ -122,15 +123,20 @@ class OldNode(UpgradedNode, RelayedNode):
         super().__init__(VERSION_0_6_0, *arguments)
 
 
-def list_sharing_groups(node):
-    return {each["component"].split("/")[1] for each in node.status()["problems"] if each["kind"] == "shared-cache"}
+def name_rank(group):
+    return f"rank/{group}/0"
 
 
-def restart(node, group):
-    name = f"rank/{group}/0"
+def list_sharing(node):
+    return {each["component"] for each in node.status()["problems"] if each["kind"] == "shared-cache"}
+
+
+def restart(node, target, name):
     before = node.pids()[name]
-    run_command(node, "restart", group, timeout=READY_S)
-    node.wait("a new rank", lambda: node.pids()[name] != before and node.component(name)["state"] == "ready", READY_S)
+    run_command(node, "restart", target, timeout=READY_S)
+    node.wait(
+        "its start", lambda: node.pids().get(name) != before and node.component(name)["state"] == "ready", READY_S
+    )
     node.wait_for_state()
 
 

@@ -39,6 +39,7 @@ def test_an_upgraded_cluster_grows_without_certificates_until_it_is_secured(site
     site.deploy(WITH_ETCD, program=build_release(VERSION_0_6_0) / "yrnode")
     before = second.pids()
     third = add_third_host(site)
+    site.deploy(WITH_ETCD)
     site.change({"etcd.nodes": ["npu1", "npu2", "npu3"]})
     assert "yrnode deploy --secure" in site.deploy(WITH_ETCD)
     assert is_etcd_open(second)
@@ -50,7 +51,7 @@ def test_an_upgraded_cluster_grows_without_certificates_until_it_is_secured(site
     assert "OUTAGE" in plan
     assert site.complete(site.deploy(WITH_ETCD, "--secure")) == 4
     assert not is_etcd_open(second)
-    assert [host.fetch_status()["config"]["revision"] for host in (first, second, third)] == [3, 3, 3]
+    assert [host.fetch_status()["config"]["revision"] for host in (first, second, third)] == [4, 4, 4]
     with site.unchanged():
         assert "the hosts have this file and this yrnode" in site.deploy(WITH_ETCD)
 
