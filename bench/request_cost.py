@@ -166,7 +166,7 @@ async def run_relay(
         argv = build_relay_command(settings, earlier.python, earlier.source) if earlier else build_command(settings)
         with run_program(argv) as process:
             await until(partial(accepts_connections, settings.list_sockets()[0]))
-            update = {"by_hash": by_hash, "digest": "1", "changed_at": 0.0}
+            update = {"by_hash": by_hash, "digest": "1", "sent_at": 0.0}
             await exchange_state(settings.list_sockets()[0], state | {"named_keys": update})
             daemon = asyncio.create_task(play_daemon())
             try:
