@@ -182,7 +182,7 @@ async def test_tokens_are_summed_by_key_over_all_relays_and_unknown_ones_are_not
         ("key 2", 2, [1, 100, None, 10, {"cached": 1}]),
         ("team-b", 1, [1, None, None, None, {"prompt": 1, "cached": 1, "completion": 1}]),
     ):
-        found = json.loads((await relays.search("--key", name, "-o", "json"))[1])
+        found = json.loads((await relays.search("--key", name.upper(), "-o", "json"))[1])
         assert (found["count"], [list(usage.values()) for usage in found["keys"]]) == (count, [[name, *sums]])
     assert "50 prompt, cached unknown, 5 completion" in (await relays.search("d"))[1]
 

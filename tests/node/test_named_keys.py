@@ -163,12 +163,13 @@ def test_the_command_says_what_it_could_not_reach(tmp_path):
         assert (send(nodes, a, [0]), send(nodes, a, [1])) == ({401}, {200})
         second.start()
         wait_for_keys(nodes)
-        assert (run_keys(first, "revoke", "a")["was_revoked"], send(nodes, a)) == (True, {401})
+        assert (run_keys(first, "revoke", "a")["already_revoked"], send(nodes, a)) == (True, {401})
 
         run_command(first, "stop", "etcd")
         second.wait("the outage", lambda: request(second, "list-keys")["warnings"])
         assert "nothing was changed" in run_keys(second, "add", "c", code=1)["error"]
-        revoked = run_keys(second, "revoke", "b", code=1)
+        revoked = run_keys(second, "revoke", b, code=1)
+        assert revoked["name"] == "b"
         assert (revoked["in_etcd"], revoked["confirmed"], list(revoked["unconfirmed"])) == (False, ["n1"], ["n0"])
         assert (send(nodes, b, [0]), send(nodes, b, [1])) == ({200}, {401})
         second.kill()

@@ -25,7 +25,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=("add", "revoke", "list"),
         help="add: create a key, and print it once. revoke: reject it from now on. list: show the names",
     )
-    parser.add_argument("key_name", metavar="NAME", nargs="?", help="the name of the key, such as team-a")
+    parser.add_argument(
+        "key_name",
+        metavar="NAME",
+        nargs="?",
+        help="the name of the key, such as team-a; revoke also takes the key itself",
+    )
     parser.add_argument(
         "--model", action="append", default=[], help="with add: limit the key to this model; can be repeated"
     )
@@ -74,7 +79,7 @@ def _add_key(args: argparse.Namespace, client: DaemonClient) -> int:
 
 def _revoke_key(args: argparse.Namespace, client: DaemonClient) -> int:
     revoked: RevokedKeyJson = client.post("/control/revoke-key", {"name": args.key_name})
-    done = f"{revoked['name']} was revoked before" if revoked["was_revoked"] else f"revoked {revoked['name']}"
+    done = f"{revoked['name']} was revoked before" if revoked["already_revoked"] else f"revoked {revoked['name']}"
     print_result(args, revoked, [sanitize_text(done + _format_confirmed(revoked))])
     sys.stdout.flush()
     print_warnings(_list_gaps(revoked, "accepts the key"))

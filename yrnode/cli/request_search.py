@@ -55,7 +55,7 @@ class RequestQuery:
     def matches(self, request: LoggedRequest) -> bool:
         if not self.since <= request.time <= self.until or self.client not in ("", request.address):
             return False
-        if self.key not in ("", _name_key(request)):
+        if self.key.casefold() not in ("", _name_key(request).casefold()):
             return False
         # The status and the relay's own log have the short form of an ID.
         return not self.id or self.id in (request.id, shorten_id(request.id), *request.traceparent.split("-")[1:2])
@@ -66,7 +66,7 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     builder = _SummaryBuilder(query.limit)
     gaps = []
     # Only lines with this part of the query are parsed. Neither JSON nor the short form of an ID changes it.
-    needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client or query.key), key=len).encode()
+    needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client), key=len).encode()
     with contextlib.ExitStack() as stack:
         files = _open_files(directory, stack)
         if (beginning := _find_beginning(directory, files)) is not None:

@@ -5,6 +5,7 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Sequence
+from unicodedata import east_asian_width
 
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
@@ -37,14 +38,23 @@ def format_title(title: str) -> str:
 def format_table(titles: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
     """Return the lines of a table. On a terminal they are cut at its right edge."""
     cells = [[format_title(title) for title in titles], *([sanitize_text(value) for value in row] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    widths = [max(map(_measure_width, column)) for column in zip(*cells, strict=True)]
     # The last column is not padded.
     widths[-1] = 0
-    lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells]
+    lines = ["  ".join(map(_pad_cell, row, widths)).rstrip() for row in cells]
     if not sys.stdout.isatty():
         return lines
     width = os.get_terminal_size(sys.stdout.fileno()).columns or 80
     return [line if len(line) <= width else f"{line[: width - 1]}…" for line in lines]
+
+
+def _pad_cell(text: str, width: int) -> str:
+    return text + " " * (width - _measure_width(text))
+
+
+def _measure_width(text: str) -> int:
+    """Count the columns of a terminal, of which a Chinese character takes two."""
+    return len(text) + (0 if text.isascii() else sum(east_asian_width(each) in "WF" for each in text))
 
 
 def format_seconds(seconds: float) -> str:

@@ -51,4 +51,4 @@ class AddedKeyJson(KeyChangeJson):
 
 
 class RevokedKeyJson(KeyChangeJson):
-    was_revoked: Annotated[bool, Doc("the key had been revoked before this command")]
+    already_revoked: Annotated[bool, Doc("the key had been revoked before this command")]

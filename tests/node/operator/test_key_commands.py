@@ -111,6 +111,7 @@ def test_a_taken_name_an_unknown_model_and_too_many_keys_are_refused(tmp_path):
         (("K1",), "k1 exists"),
         (("new", "/m", "/n"), "no model '/n'; use one of: /m"),
         (("new", "*"), "no model"),
+        (("sk-yrn-123",), "this is a key"),
         (("new", "/m"), f"limit of {MAX_VALID_KEYS}"),
     ):
         with pytest.raises(UsageError, match=problem):
@@ -129,7 +130,7 @@ def test_no_key_is_added_that_a_relay_of_the_last_release_would_reject(tmp_path,
 
 
 @pytest.mark.parametrize(
-    ("name", "problem"), [("x", "no key 'x'"), ("file:1", "in the cluster file"), ("sk-yrn-123", "not its name")]
+    ("name", "problem"), [("x", "no key 'x'"), ("file:1", "in the cluster file"), ("sk-yrn-123", "know that key")]
 )
 def test_only_a_named_key_can_be_revoked(tmp_path, name, problem):
     with pytest.raises(UsageError, match=problem):

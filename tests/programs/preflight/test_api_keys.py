@@ -231,3 +231,10 @@ def test_a_node_without_the_key_of_the_other_daemons_differs(load):
 
     facts = {"n0": collect("secret"), "n1": collect("secret"), "n2": collect(None)}
     assert list(find_odd_nodes(facts)) == [("n2", "the daemon's VLLM_API_KEY is unset, but set on n0, n1")]
+
+
+@pytest.mark.parametrize("script", ["export VLLM_API_KEY=$(cat /missing)\n", "VLLM_API_KEY=secret\n", "true\n"])
+def test_a_generated_key_does_not_hide_an_empty_one(load, script):
+    host = specs.create_host(load(script=script).cluster.with_generated_key("generated"), "n0", CALLER)
+    assert get_key(host) == "generated"
+    assert ("is empty, because env_from" in describe(host)) == (VARIABLE in script)

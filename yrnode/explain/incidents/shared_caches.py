@@ -24,8 +24,14 @@ def detect_shared_caches(snapshot: Snapshot) -> dict[str, Cause]:
 def _has_several_keys(rank: ComponentView, snapshot: Snapshot) -> bool:
     if len(rank.spec.get_params("keys", KeyParams).get("keys", ())) > 1:
         return True
-    is_routed = rank.restart_unit in snapshot.router_layout.groups
-    return is_routed and any(not key.is_revoked for key in snapshot.cluster.named_keys.values())
+    router = snapshot.router_layout
+    if rank.restart_unit not in router.groups:
+        return False
+    # Prefill also gets the clients of decode's keys.
+    client_keys = snapshot.revisions.of_router.api_keys if snapshot.revisions.of_router else {}
+    if rank.restart_unit not in router.decode and any(len(client_keys.get(name, ())) > 1 for name in router.decode):
+        return True
+    return any(not key.is_revoked for key in snapshot.cluster.named_keys.values())
 
 
 def _explain_rank(group: str, rank: ComponentView) -> Cause:

@@ -70,7 +70,7 @@ class AddKeyRequest:
 
 @dataclass(frozen=True)
 class RevokeKeyRequest:
-    name: Annotated[str, Doc("the name of the key")]
+    name: Annotated[str, Doc("the name of the key, or the key itself")]
 
 
 @dataclass(frozen=True)
@@ -89,6 +89,8 @@ class KeyCommands:
         """Add a key. For a cluster without any, return only the plan, unless the request may close it."""
         name = normalize_name(request.name)
         models = tuple(dict.fromkeys(request.models))
+        if NAMED_KEY_PREFIX in name:
+            raise UsageError("keys add: this is a key; give a name such as team-a, and yrnode creates its key")
         validate_name(name)
         self._require_relays()
         self._require_models(models)
@@ -116,7 +118,7 @@ class KeyCommands:
             user, now = self._name_user(requester), time.time()
             self.sync.merge({each: replace(key, revoked_by=user, revoked_at=now) for each, key in valid.items()})
             self._emit(EventType.OPERATOR_REVOKE_KEY, name, requester)
-        return {**await self._confirm_change(name, list(found)), "was_revoked": not valid}
+        return {**await self._confirm_change(name, list(found)), "already_revoked": not valid}
 
     async def list_keys(self, request: ListKeysRequest) -> KeyListJson:
         known = self.sync.known
@@ -124,6 +126,8 @@ class KeyCommands:
         keys = (known.by_hash if request.with_revoked else known.valid).values()
         file_keys = await asyncio.to_thread(collect_file_keys, current.cluster, current.engine_env)
         warnings = await asyncio.to_thread(list, self._describe_open_groups()) if known.by_hash else []
+        if known.by_hash and not (known.valid or file_keys or warnings):
+            warnings.append("all keys are revoked, so every request gets status 401")
         if not self.sync.node_state.cluster_synced:
             warnings.append("etcd is unreachable, so this node may lack the latest changes")
         return {
@@ -193,11 +197,15 @@ class KeyCommands:
         return [*effects, *(line for line in compared["warnings"] if line.startswith(WARNING_MARK))]
 
     def _find_keys(self, name: str) -> dict[str, NamedKey]:
+        """Find the keys with this name, or the one that this text is."""
         self.sync.follow_cluster()
-        if found := self.sync.known.find(name):
+        known = self.sync.known
+        if key := known.by_hash.get(hash_key(name)):
+            return {hash_key(name): key}
+        if found := known.find(name):
             return found
-        if name.startswith(NAMED_KEY_PREFIX):
-            raise UsageError("keys revoke: this is a key, not its name; see: yrnode keys list")
+        if NAMED_KEY_PREFIX in name:
+            raise UsageError("keys revoke: this node does not know that key; see: yrnode keys list")
         if name.startswith(FILE_KEY_PREFIX):
             raise UsageError("keys revoke: this key is in the cluster file; remove it there, and run yrnode apply")
         if not self.sync.node_state.cluster_synced:
@@ -318,10 +326,14 @@ class KeyCommands:
         if current.error or explain_open_router(current.cluster):
             return
         if closing := self._list_closing_groups():
-            yield f"requests without a valid key reach {shorten_names(closing)} until this has ended: yrnode rollout"
-        if stay_open := shorten_names(list_open_groups(current)):
+            yield f"any request is served, also with a revoked key, by {_name_groups(closing)}; run: yrnode rollout"
+        if stay_open := list_open_groups(current):
             advice = "run: yrnode apply --rollout" if self._has_no_key() else "set an API key in the cluster file"
-            yield f"requests without a valid key reach {stay_open}; {advice}"
+            yield f"any request is served, also with a revoked key, by {_name_groups(stay_open)}; {advice}"
+
+
+def _name_groups(names: Sequence[str]) -> str:
+    return f"the {'group' if len(names) == 1 else 'groups'} {shorten_names(names)}"
 
 
 def _describe_key(key: NamedKey) -> NamedKeyJson:

@@ -111,7 +111,7 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
         "models behind the router": sorted({str(g.args.get("served-model-name", g.model)) for g in groups.values()}),
         "prefill and decode behind the router": bool(router.prefill),
         "router.api-key": sorted(keys),
-        **({GENERATED_KEY_SETTING: True} if cluster.generated_key else {}),
+        **({GENERATED_KEY_SETTING: "set"} if cluster.generated_key else {}),
     }
 
 

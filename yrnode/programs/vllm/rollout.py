@@ -57,7 +57,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         # Ranks that have started for another router may lack the hook, and have not proved it.
         settings[HANDOFF_SETTING] = True
     if cluster.generated_key and API_KEY_VARIABLE not in group.unset and not any(collect_api_keys(cluster, group)):
-        settings[GENERATED_KEY_SETTING] = True
+        settings[GENERATED_KEY_SETTING] = "set"
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
     breaker = cluster.datasystem.breaker

@@ -108,7 +108,8 @@ def _find_problem(host: Host, target: str, server: Server) -> KeyProblem | None:
         advice = "export it in a new script of env_from once all clients send it, or restart yrnode without it"
         return KeyProblem(target, f"{message}without it", advice)
     if cause := _explain_empty_key(host, group, server):
-        message = f"{API_KEY_VARIABLE} of {name} is {'incomplete' if keys else 'empty'}, because {cause}"
+        state = "empty" if keys in ((), (host.cluster.generated_key,)) else "incomplete"
+        message = f"{API_KEY_VARIABLE} of {name} is {state}, because {cause}"
         return KeyProblem(target, message, f"correct that; {to_open}", may_return=True)
     if not keys and target == name and (keyed := _find_group_with_key(host)):
         message = f"{name} has no API key, although {keyed} has one, so every host could use its ranks"
@@ -135,13 +136,15 @@ def _explain_empty_key(host: Host, group: Group, server: Server) -> str:
             if not (host.engine_env if other == API_KEY_VARIABLE else env).get(other, "").strip():
                 return f"${{{other}}} has no value after env_from"
         return "" if value and value.strip() else "the cluster file has an empty value"
-    if value and value.strip():
+    is_generated = bool(value) and value == host.cluster.generated_key
+    if value and value.strip() and not is_generated:
         return ""
     scripts = host.cluster.env_scripts
     texts = "\n".join(map(read_script, scripts))
     place = locate_variable(API_KEY_VARIABLE, scripts)
-    if value is None:
-        return f"{place} does not export it" if _ASSIGNMENT.search(texts) and not _UNSET.search(texts) else ""
+    if value is None or is_generated:
+        fault = "gives it no value, or does not export it" if is_generated else "does not export it"
+        return f"{place} {fault}" if _ASSIGNMENT.search(texts) and not _UNSET.search(texts) else ""
     if API_KEY_VARIABLE in texts or API_KEY_VARIABLE not in host.caller_env:
         return f"{place} gives it no value, as with a missing or empty file"
     return "it is empty in yrnode's own environment"
