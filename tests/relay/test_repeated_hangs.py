@@ -24,6 +24,7 @@ class StalledRanks:
     tokens: int = 0
     """A stream gets so many from each of the first two ranks."""
     received: bytes = b""
+    should_retry: str | None = None
 
     async def handle(self, request):
         self.seen.append(get_group(request))
@@ -49,16 +50,17 @@ class StalledRanks:
 
 
 @contextlib.asynccontextmanager
-async def stalled_request(is_stream, groups=("blue", "green", "red"), tokens=0):
+async def stalled_request(is_stream, groups=("blue", "green", "red"), tokens=0, **settings):
     async def send():
         body = {"prompt": "a", "stream": is_stream}
         async with ranks.relay.http.post(f"{ranks.relay.url}/v1/completions", json=body) as response:
+            ranks.should_retry = response.headers.get("X-Should-Retry")
             async for data in response.content.iter_any():
                 ranks.received += data
             return response.status
 
     ranks = StalledRanks(tokens=tokens)
-    async with relay_before_ranks(ranks.handle, groups) as ranks.relay:
+    async with relay_before_ranks(ranks.handle, groups, **settings) as ranks.relay:
         ranks.reply = asyncio.create_task(send())
         yield ranks
 
@@ -81,6 +83,40 @@ async def test_it_ends_when_the_second_rank_restarts_for_the_hang(is_stream, gro
         assert len(ranks.seen) == 2
         assert await ranks.reply == 502
     assert b"hung with this request twice" in ranks.received
+    assert ranks.should_retry == "false"
+
+
+async def hang_twice(ranks):
+    await ranks.restart_for_hang(1)
+    await ranks.restart_for_hang(2)
+    assert await ranks.reply == 502
+    ranks.may_finish.set()
+
+
+async def send_again(ranks, is_stream=False, prompt="a"):
+    body = {"prompt": prompt, "stream": is_stream}
+    async with ranks.relay.http.post(f"{ranks.relay.url}/v1/completions", json=body) as response:
+        return response.status, await response.text()
+
+
+@both_forms
+async def test_a_client_that_repeats_it_reaches_no_further_rank(is_stream):
+    async with stalled_request(is_stream, processes=2) as ranks:
+        await hang_twice(ranks)
+        for status, text in await asyncio.gather(*(send_again(ranks, is_stream) for _ in range(8))):
+            assert (status, "deadly_request" in text, "hung with it twice" in text) == (422, True, True)
+        assert len(ranks.seen) == 2
+        assert (await send_again(ranks, is_stream, "b"))[0] == 200
+
+
+async def test_the_refusal_ends():
+    async def is_served():
+        return (await send_again(ranks))[0] == 200
+
+    async with stalled_request(is_stream=False, refuse_for=0.2) as ranks:
+        await hang_twice(ranks)
+        await until(is_served)
+        assert len(ranks.seen) == 3
 
 
 @pytest.mark.parametrize(("cause", "incident"), [("lost", ""), ("other", "green/2")])

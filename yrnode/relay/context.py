@@ -94,10 +94,14 @@ class RelayContext:
     def refuse_if_blocked(self, client: RelayClient) -> None:
         """Raise RelayError if this relay or another one has blocked the request as a poison request."""
         state = self.updates.state
-        is_blocked_here = self.quarantine.get_state(client.fingerprint) is QuarantineState.BLOCKED
-        if is_blocked_here or (state and client.fingerprint in state["refused"]):
-            message = f"request {client.short_id} is refused: it has crashed the engine repeatedly"
-            raise RelayError(422, "deadly_request", message)
+        own_state = self.quarantine.get_state(client.fingerprint)
+        if own_state is QuarantineState.BLOCKED or (state and client.fingerprint in state["refused"]):
+            reason = "it has crashed the engine repeatedly"
+        elif own_state is QuarantineState.HUNG and not client.writes:
+            reason = "a rank has hung with it twice, and it may be the cause; change it, or send it later"
+        else:
+            return
+        raise RelayError(422, "deadly_request", f"request {client.short_id} is refused: {reason}")
 
     def continue_search(self, client: RelayClient, target: Target, status: int) -> bool:
         """Return whether to try another rank, because this one lacks the stored response that the request needs.

@@ -305,13 +305,18 @@ class RelayDelivery:
             message = "a rank hung with this request twice, so it is not sent again; the request may be the cause"
         else:
             message = f"no rank responded in {self._history.failures.total()} attempts: {outcome.value}"
-        return RelayError(502, "stream_lost" if self._client.writes else "no_answer", message)
+        code = "stream_lost" if self._client.writes else "no_answer"
+        return RelayError(502, code, message, is_final=cause in (FailureCause.HANG, FailureCause.SECOND_HANG))
 
     def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, failed_at: float) -> None:
         self._history.record_failure(cause, failed_at)
         self._kept_target = attempt.target if should_keep_rank(cause, self._history) else None
         if cause is FailureCause.HANG and not attempt.stream.events:
             self._history.was_moved_for_hang = True
+        if cause is FailureCause.SECOND_HANG:
+            # A gateway may repeat the request whatever the response says.
+            refuse_for = self._context.settings.refuse_for
+            self._context.quarantine.escalate(self._client.fingerprint, QuarantineState.HUNG, refuse_for)
         if cause is FailureCause.OVERLOAD:
             self._wait.record_busy_rank(attempt.retry_after_s)
         if cause is FailureCause.CRASH and not self._client.is_stream:

@@ -33,12 +33,13 @@ _CONTEXT_ERROR = re.compile(
 
 
 class RelayError(Exception):
-    """Ends a request with an error response of the relay itself."""
+    """Ends a request with an error response of the relay itself. `is_final`: the client should not repeat it."""
 
-    def __init__(self, status: int, code: str, message: str) -> None:
+    def __init__(self, status: int, code: str, message: str, *, is_final: bool = False) -> None:
         super().__init__(message)
         self.status = status
         self.code = code
+        self._is_final = is_final or status == 504
 
     def create_response(self, path: str = "") -> web.Response:
         """Return the error in the form of the API at the request's `path`."""
@@ -50,7 +51,7 @@ class RelayError(Exception):
             response.headers["Retry-After"] = str(RETRY_AFTER_S)
             # The next connection may reach another relay.
             response.force_close()
-        if self.status == 504:
+        if self._is_final:
             # Otherwise the packages of OpenAI and Anthropic would have the answer computed again.
             response.headers["X-Should-Retry"] = "false"
         return response

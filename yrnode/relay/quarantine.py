@@ -8,6 +8,8 @@ Example: 192 requests have just begun when an engine raises an exception, and on
     3       one isolated request       BLOCKED, and the others are CLEAR
 
 Halving the batches instead would crash an engine at each step.
+
+A hang takes minutes to detect, so there is no such search for it: all requests that were on two hung ranks are HUNG.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ class QuarantineState(IntEnum):
     HELD = 1  # it has failed early, and its copies wait until the cause is known
     SUSPECT = 2  # it had just begun when an engine raised, and is sent again in a batch
     ISOLATED = 3  # an engine has raised during its batch, and it is sent again alone
-    BLOCKED = 4  # an engine has raised while it was sent alone, and it is refused
+    HUNG = 4  # two ranks in a row have hung with it, and it is refused
+    BLOCKED = 5  # an engine has raised while it was sent alone, and it is refused
 
     @property
     def is_suspected(self) -> bool:
