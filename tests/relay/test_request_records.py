@@ -215,3 +215,21 @@ def test_a_response_without_any_output_is_blank(message, is_blank):
     record = create_record()
     read_response_end(json.dumps({"choices": [{"message": message, "finish_reason": "length"}]}).encode(), record)
     assert record.is_blank is is_blank
+
+
+@pytest.mark.parametrize(
+    ("texts", "status", "is_blank", "reason"),
+    [
+        (["Paris."], "completed", False, ""),
+        ([""], "completed", True, ""),
+        ([], "completed", True, ""),
+        (["Par"], "incomplete", False, "length"),
+    ],
+)
+def test_the_responses_api_shows_a_blank_or_cut_response(texts, status, is_blank, reason):
+    """The keys have vLLM's order. `metadata` and the last `text` echo the request."""
+    output = [{"content": [{"text": text}], "status": "completed"} for text in texts]
+    body = {"metadata": {"status": "incomplete"}, "output": output, "status": status, "text": None}
+    record = create_record()
+    read_response_end(json.dumps(body).encode(), record)
+    assert (record.is_blank, record.finish_reason) == (is_blank, reason)

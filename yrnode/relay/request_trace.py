@@ -30,7 +30,10 @@ _FINISH_REASON = re.compile(
     rb'|end_turn|max_tokens|stop_sequence|tool_use)"'
 )
 """Matches only the known finish reasons, because vLLM's `stop_reason` may be a text from the request."""
-_BLANK_TEXT = re.compile(rb'"(?:content|text)": ?(?:""|null|\[\])')
+_STATUS = re.compile(rb'"status": ?"(\w+)"')
+"""The Responses API has no finish reason. Its last status is that of the whole response."""
+_BLANK_TEXT = re.compile(rb'"content": ?(?:""|null|\[\])|"text": ?""|"output": ?\[\]')
+"""Does not match `"text": null`, with which the Responses API echoes the format of the request."""
 _TOOL_CALL = re.compile(rb'"(?:arguments|tool_use)"')
 _REASONING = re.compile(rb'"reasoning(?:_content)?": ?"[^"]')
 
@@ -209,6 +212,8 @@ def read_response_end(tail: bytes, record: RequestRecord) -> None:
     """
     if reasons := _FINISH_REASON.findall(tail):
         record.finish_reason = reasons[-1].decode()
+    elif _STATUS.findall(tail)[-1:] == [b"incomplete"]:
+        record.finish_reason = "length"
     if not record.is_stream:
         # Without a reasoning parser, a replica would return the unfinished reasoning as its text.
         is_still_reasoning = record.finish_reason == "length" and _REASONING.search(tail)
