@@ -67,6 +67,12 @@ CORRUPT = '{"level":"panic","msg":"failed to recover v3 backend from snapshot","
             R.CONFIGURATION,
             "flag provided but not defined: -nosuch",
         ),
+        (
+            ['{"level":"warn","msg":"failed to verify flags","error":"--election-timeout[1000ms] is too short"}'],
+            False,
+            R.CONFIGURATION,
+            "failed to verify flags: --election-timeout[1000ms] is too short",
+        ),
         (["fatal error: runtime: out of memory"], True, R.EXITED, "fatal error: runtime: out of memory"),
         ([INFO, WARN], True, R.EXITED, ""),
         (["[1, 2]", "7", "null", '"x"', '{"level": null}', "{"], False, R.START_FAILED, ""),

@@ -172,6 +172,7 @@ async def test_a_page_that_may_read_the_response_may_read_its_id():
         for headers, exposed in (({"Origin": "https://a.example"}, ID_HEADER), ({}, None)):
             async with relay.http.post(relay.url + TEXT, json={}, headers=headers) as response:
                 assert response.headers.get("Access-Control-Expose-Headers") == exposed
+                assert response.headers["Request-Id"] == response.headers[ID_HEADER]
 
 
 async def test_a_flood_of_wrong_keys_hides_no_other_request(monkeypatch, tmp_path):

@@ -409,6 +409,7 @@ def list_max_loads(cluster):
     [
         ({}, [10, 10]),
         ({"groups.blue.args.max-num-seqs": 1}, [2, 2]),
+        ({"groups.blue.args.max-num-active-seqs": 4}, [5, 5]),
         ({"groups.blue.mode": "headless"}, [20]),
         ({"groups.blue.args.max-num-seqs": None}, [None, None]),
         ({"groups.blue.nodes.b.args.scheduling_policy": "priority"}, [10, None]),

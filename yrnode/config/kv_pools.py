@@ -19,6 +19,8 @@ CLIENT_VARIABLES = {MOONCAKE: "MOONCAKE_CONFIG_PATH", MEMCACHE: "MMC_LOCAL_CONFI
 """By pool, the variable that names the file of a rank or of a provider of memory."""
 MASTER_VARIABLE = "MOONCAKE_MASTER"
 """The address of Mooncake's master for a rank. It overrides the one in the rank's file."""
+SEGMENT_VARIABLE = "MOONCAKE_GLOBAL_SEGMENT_SIZE"
+"""The memory that a rank gives to Mooncake's pool. It overrides the size in the rank's file."""
 META_VARIABLE = "MMC_META_CONFIG_PATH"
 """It names the file of memcache's master, the MetaService."""
 FILE_VARIABLES = (*CLIENT_VARIABLES.values(), META_VARIABLE)
@@ -114,16 +116,16 @@ def parse_pool_file(text: str) -> PoolFile:
             master=parse_endpoint(settings.get("meta_service_url", f"{LOOPBACK}:5000")),
             http=parse_endpoint(settings.get("meta_service.metrics_url", f"{LOOPBACK}:8000")),
             lends_memory=not all(
-                _is_zero(settings.get(f"local_service.{kind}.size", default))
+                is_zero_size(settings.get(f"local_service.{kind}.size", default))
                 for kind, default in (("dram", "1GB"), ("hbm", "0"))
             ),
         )
     keys = parse_object(text)
     master = parse_endpoint(str(keys.get("master_server_address")))
-    return PoolFile(master, lends_memory=not _is_zero(str(keys.get("global_segment_size"))))
+    return PoolFile(master, lends_memory=not is_zero_size(str(keys.get("global_segment_size"))))
 
 
-def _is_zero(size: str) -> bool:
+def is_zero_size(size: str) -> bool:
     return bool(re.fullmatch(r"0+ ?[A-Za-z]{0,2}", size))
 
 

@@ -217,7 +217,8 @@ class RelayServer:
 async def _add_request_id(request: web.Request, response: web.StreamResponse) -> None:
     trace = get_trace(request)
     trace.record_headers(response.status, response.headers)
-    response.headers[ID_HEADER] = trace.record.id
+    # The package `anthropic` reads only the second header.
+    response.headers[ID_HEADER] = response.headers["Request-Id"] = trace.record.id
     expose_header(response, ID_HEADER)
 
 

@@ -85,6 +85,19 @@ async def test_dingtalk_has_further_codes_for_too_many_messages(chat, code):
     assert (await get_failure(create_client(chat, "dingtalk"))).pause_s == 600
 
 
+@pytest.mark.parametrize(
+    ("kind", "answer", "pause_s"),
+    [
+        ("dingtalk", (200, {"errcode": 660026, "errmsg": "sending too many messages per minute"}), 60),
+        ("feishu", (400, {"code": 9499, "msg": "too many request"}), 60),
+        ("feishu", (400, {"code": 9499, "msg": "Bad Request"}), 0),
+    ],
+)
+async def test_a_limit_for_each_minute_causes_a_short_pause(chat, kind, answer, pause_s):
+    chat.inject_error(kind, answer)
+    assert (await get_failure(create_client(chat, kind))).pause_s == pause_s
+
+
 async def test_the_older_answer_of_feishu_counts_unless_there_is_a_newer_one(chat):
     client = create_client(chat, "feishu")
     chat.inject_error("feishu", (200, {"StatusCode": 0, "StatusMessage": "success"}))

@@ -89,6 +89,13 @@ def test_a_variable_that_names_no_file(tmp_path, env, advice):
     assert advice in line
 
 
+@pytest.mark.parametrize(("in_file", "in_variable", "warnings"), [(0, "1GB", 0), ("1GB", "0", 1)])
+def test_the_variable_for_the_memory_overrides_the_file(tmp_path, in_file, in_variable, warnings):
+    env = {"MOONCAKE_CONFIG_PATH": "DIR/rank", "MOONCAKE_GLOBAL_SEGMENT_SIZE": in_variable}
+    lines = check(tmp_path, "mooncake", [], {"rank": json.dumps({"global_segment_size": in_file})}, env)
+    assert ["MOONCAKE_GLOBAL_SEGMENT_SIZE gives the pool no memory" in line for line in lines] == [True] * warnings
+
+
 @pytest.mark.parametrize(("address", "warnings"), [("10.9.0.2:5000", 0), ("10.9.0.7:5000", 1)])
 def test_the_variable_for_the_master_overrides_the_file(tmp_path, address, warnings):
     env = {"MOONCAKE_CONFIG_PATH": "DIR/rank", "MOONCAKE_MASTER": address}

@@ -199,6 +199,9 @@ def _read_answer(provider: WebhookFormat, response: aiohttp.ClientResponse, body
     if response.status == 429 or str(code) in map(str, provider.rate_codes):
         seconds = response.headers.get("Retry-After", "")
         pause_s = min(float(seconds), MAX_PAUSE_S) if re.fullmatch("[0-9]{1,9}", seconds) else provider.rate_pause_s
+    elif str(code) in map(str, provider.minute_codes) and message != "Bad Request":
+        # Feishu has one code for its limit and for a malformed message.
+        pause_s = 60.0
     if code not in (None, 0, "0"):
         return f"error {code}: {message}"[:MAX_FILE_BYTES], pause_s
     text = body[:MAX_FILE_BYTES].decode(errors="replace")

@@ -30,13 +30,15 @@ class WebhookFormat:
 
     `build_request`: gets the signing key, which may be empty, and the wall time. `result_keys`: for each key that may
     have the code of the result, that of its message. `rate_codes`: the results for too many messages. `rate_pause_s`:
-    how long the provider then rejects messages, if it names no time.
+    how long the provider then rejects messages, if it names no time. `minute_codes`: the results for a limit that
+    ends within a minute.
     """
 
     build_request: Callable[[Notification, str, float], WebhookRequest]
     result_keys: Mapping[str, str] = field(default_factory=dict)
     rate_codes: tuple[int, ...] = ()
     rate_pause_s: float = 60.0
+    minute_codes: tuple[int, ...] = ()
 
 
 def cut_text(text: str, max_bytes: int) -> str:
@@ -118,8 +120,12 @@ def _build_json(notification: Notification, secret: str, wall: float) -> Webhook
 
 
 WEBHOOK_FORMATS = {
-    "feishu": WebhookFormat(_build_feishu, {"code": "msg", "StatusCode": "StatusMessage"}, (11232,)),
-    "dingtalk": WebhookFormat(_build_dingtalk, {"errcode": "errmsg"}, (90030, 130101, 410100), rate_pause_s=600.0),
+    "feishu": WebhookFormat(
+        _build_feishu, {"code": "msg", "StatusCode": "StatusMessage"}, (11232,), minute_codes=(9499,)
+    ),
+    "dingtalk": WebhookFormat(
+        _build_dingtalk, {"errcode": "errmsg"}, (90030, 130101, 410100), rate_pause_s=600.0, minute_codes=(660026,)
+    ),
     "wecom": WebhookFormat(_build_wecom, {"errcode": "errmsg"}, (45009,)),
     "slack": WebhookFormat(_build_slack),
     "json": WebhookFormat(_build_json),

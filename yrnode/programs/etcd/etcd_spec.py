@@ -28,8 +28,11 @@ from yrnode.store.keys import ClusterKeys
 DEFAULT_USER = "yrnode-etcd"
 """The user that the packages create for it."""
 QUOTA_BYTES = 8 * 1024**3
+_INVALID_FLAGS = "failed to verify flags"
+"""etcd logs this as a warning, and then exits."""
 _CONFIGURATION_ERRORS = re.compile(
-    "conflicting environment variable|flag provided but not defined|error verifying flags|on unsupported platform"
+    f"conflicting environment variable|flag provided but not defined|{_INVALID_FLAGS}|error verifying flags"
+    "|on unsupported platform"
 )
 _DATA_ERRORS = re.compile(
     # The database is missing, or older than the snapshot of the write-ahead log.
@@ -157,7 +160,7 @@ def _find_membership_error(lines: list[str]) -> str:
 def _find_last_error(lines: list[str]) -> str:
     """Return the last fatal log entry, else the first line that Go prints of a panic, else the last error."""
     entries = [_parse_log_line(line) for line in lines]
-    fatal = [message for level, message in entries if level in ("fatal", "panic")]
+    fatal = [text for level, text in entries if level in ("fatal", "panic") or text.startswith(_INVALID_FLAGS)]
     plain = [message for level, message in entries if level == "plain"]
     errors = [message for level, message in entries if level == "error"]
     return next((message for message in (*fatal[-1:], *plain[:1], *errors[-1:]) if message), "")

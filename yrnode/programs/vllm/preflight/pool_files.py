@@ -17,6 +17,7 @@ from yrnode.config.kv_pools import (
     MASTER_VARIABLE,
     META_VARIABLE,
     MOONCAKE,
+    SEGMENT_VARIABLE,
     Endpoint,
     Master,
     PoolFile,
@@ -89,9 +90,12 @@ def _check_client(context: PreflightContext, pool: str, env: Mapping[str, str], 
         return
     services = context.host.cluster.services.values()
     has_provider = any(kv_pools.find_provider_pool(service.argv) == pool for service in services)
-    if not file.lends_memory and not has_provider:
+    source, lends_memory = path, file.lends_memory
+    if pool == MOONCAKE and (size := env.get(SEGMENT_VARIABLE)):
+        source, lends_memory = SEGMENT_VARIABLE, not kv_pools.is_zero_size(size)
+    if not lends_memory and not has_provider:
         advice = "add the guide's standalone provider to services, unless it runs outside the cluster"
-        yield _warn(f"{path} gives the pool no memory, and no service provides any", advice)
+        yield _warn(f"{source} gives the pool no memory, and no service provides any", advice)
     if pool == MOONCAKE and MASTER_VARIABLE in env:
         yield from _compare_with_master(context, pool, MASTER_VARIABLE, kv_pools.parse_endpoint(env[MASTER_VARIABLE]))
     else:

@@ -21,7 +21,7 @@ _ARRIVAL_ORDER = "fcfs"
 
 
 def compute_capacity(server: Server, group: Group) -> int:
-    """Return the sum of `max-num-seqs` over the engines behind the server's port. It may be a guess."""
+    """Return how many requests the engines behind the server's port run at once. It may be a guess."""
     engines = _list_engines(server, group)
     return sum(count * (_read_max_sequences(flags) or DEFAULT_CAPACITY) for count, flags in engines)
 
@@ -60,8 +60,8 @@ def _list_prefill_engines(cluster: Cluster, names: Iterable[str]) -> list[dict[s
 
 def _read_max_sequences(flags: dict[str, Any]) -> int:
     """Return 0 if it is unknown. A file of `--config` is not read, because it may exist only on the rank's node."""
-    value = str(flags.get("max-num-seqs"))
-    return int(value) if value.isdecimal() else 0
+    values = (str(flags.get(name)) for name in ("max-num-seqs", "max-num-active-seqs"))
+    return min((int(value) for value in values if value.isdecimal()), default=0)
 
 
 def _schedules_by_arrival(flags: dict[str, Any]) -> bool:
