@@ -226,7 +226,7 @@ def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
 
 
 def _needs_json(request: web.Request) -> bool:
-    if not is_inference(request.method, request.path) or "Content-Encoding" in request.headers:
+    if not is_inference(request.method, request.path):
         return False
     return request.content_type == "application/json" or request.path.endswith(marks.APIS)
 

@@ -29,7 +29,8 @@ def copy_headers(headers: Mapping[str, str], *without: str) -> list[tuple[str, s
 def build_request_headers(request: web.BaseRequest, *without: str) -> list[tuple[str, str]]:
     """Build the headers for a rank or the router. The client's address is the last one in `X-Forwarded-For`."""
     addresses = [*request.headers.getall("X-Forwarded-For", ()), request.remote or "unknown"]
-    headers = copy_headers(request.headers, "x-forwarded-for", *without)
+    # The relay has decoded the body.
+    headers = copy_headers(request.headers, "x-forwarded-for", "content-encoding", *without)
     headers.append(("X-Forwarded-For", ", ".join(addresses)))
     if "X-Forwarded-Proto" not in request.headers:
         headers.append(("X-Forwarded-Proto", request.scheme))

@@ -19,6 +19,7 @@ from aiohttp import web
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.connector import LagTolerantConnector
+from yrnode.relay.content_encoding import BodyDecoder, read_encoding
 from yrnode.relay.context import RelayContext
 from yrnode.relay.cors import add_cors_headers, expose_header
 from yrnode.relay.delivery import RelayDelivery
@@ -66,6 +67,7 @@ class RelayServer:
         self._progress = progress
         self._number = number
         self._guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
+        self._decoder = BodyDecoder(context.settings.max_body)
         self._active = 0
         self._peak = 0
         self._answered_at = 0.0
@@ -140,6 +142,8 @@ class RelayServer:
                 add_cors_headers(request, answer, context.balancer.table.cors_rules)
                 return answer
             body = await self._read_body(request, sizes)
+            if body and (encoding := read_encoding(request)):
+                body = await self._decode_body(body, encoding, sizes)
             settings = context.settings
             client = RelayClient(
                 request, body, access, sends_tickets=settings.sends_tickets, has_router=bool(settings.router_url)
@@ -181,6 +185,14 @@ class RelayServer:
                 return data
             body.write(data)
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
+
+    async def _decode_body(self, body: bytes, encoding: str, sizes: list[int]) -> bytes:
+        """Return the decoded body, which takes the place of the compressed one in the budget. Raises RelayError."""
+        growth = await self._decoder.measure(body, encoding) - len(body)
+        self._context.bodies.require_room(growth)
+        self._context.bodies.used_bytes += growth
+        sizes.append(growth)
+        return await self._decoder.decode(body, encoding)
 
     async def _add_cors_to_error(self, request: web.Request, response: web.StreamResponse) -> None:
         """Let a browser read the errors of the relay, and those of its middleware in the ranks."""
