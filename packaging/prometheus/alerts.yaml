@@ -74,6 +74,17 @@ groups:
             evidence, and the group to restart.
           runbook: docs/runbook.md#yrnodewronganswers
 
+      - alert: YrnodeVirtualIP
+        expr: max(yrnode_problems{kind="virtual-ip"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The virtual IP has no holder or several
+          description: >-
+            Clients cannot connect, or their connections are reset, and the relays do not count these requests as lost.
+            Run yrnode status on any node: it names the nodes.
+          runbook: docs/runbook.md#yrnodevirtualip
+
       - alert: YrnodePausedForLong
         expr: max(yrnode_problems{kind="paused"}) > 0
         for: 30m

@@ -444,6 +444,18 @@ tests:
         eval_time: 3m
         exp_samples: [{labels: '{alertname="YrnodeDiskTrouble", node="a", check="log_dir"}', value: 1}]
 
+  - name: YrnodeVirtualIP, once for all nodes that report it
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x60}
+      - {series: 'yrnode_problems{node="a", kind="virtual-ip"}', values: 0 1 1 1 0 0}
+      - {series: 'yrnode_problems{node="b", kind="virtual-ip"}', values: 0 1 1 1 0 0}
+    promql_expr_test:
+      - expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="YrnodeVirtualIP", severity="critical"}', value: 1}]
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 5m, exp_samples: []}
+
   - name: YrnodeNodeConflict
     interval: 1m
     input_series:

@@ -88,6 +88,7 @@ def test_an_alert_names_its_subject_and_its_section_of_the_runbook(name):
         "Reduced",
         "PausedForLong",
         "WrongAnswers",
+        "VirtualIP",
         "DeployUnfinished",
         "NotificationFails",
         "NoSpare",

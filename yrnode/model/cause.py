@@ -108,6 +108,7 @@ class Reason(OpenEnum):
     UNPROTECTED = "unprotected"  # a running rank lacks a plug-in's protection against wrong responses
     CACHE_KEYS = "cache-keys"  # a worker runs without its access keys, or a client with other ones
     SHARED_CACHE = "shared-cache"  # a running rank cannot give each API key its own prefix cache
+    VIRTUAL_IP = "virtual-ip"  # no node holds the virtual IP, or several do
 
 
 COUNTED_REASONS = frozenset(

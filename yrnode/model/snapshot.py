@@ -508,6 +508,8 @@ class NodeView:
     """By node: since when its router has lacked a group that is ready."""
     unreachable_since: Mapping[str, float] = field(default_factory=dict)
     """By replica: since when it has failed this node's probes although it is ready."""
+    address_fault_since: float | None = None
+    """Since when the virtual IP has had no holder or several. It is only shown."""
     repetitions: Mapping[str, Repetition] = field(default_factory=dict)
     """What each incident has in common with earlier ones, oldest first. It is only shown."""
 

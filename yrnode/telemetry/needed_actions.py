@@ -23,6 +23,7 @@ _COVERED_KINDS = {
     "YrnodePausedForLong": (Reason.PAUSED,),
     "YrnodeResourceLow": (Reason.RESOURCE_LOW,),
     "YrnodeRestartsOften": (Reason.REPEATED_FAILURES,),
+    "YrnodeVirtualIP": (Reason.VIRTUAL_IP,),
     "YrnodeWrongAnswers": (Reason.WRONG_ANSWERS, Reason.MODEL_COLLAPSED),
 }
 SPECIFIC_ALERTS = {kind: alert for alert, kinds in _COVERED_KINDS.items() for kind in kinds}

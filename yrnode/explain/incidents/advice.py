@@ -570,6 +570,15 @@ ADVICE = {
         RunbookSection("The router cannot reach a rank", "路由无法连接 rank"),
         condition="a router [cannot connect to a healthy replica](../runbook.md#the-router-cannot-reach-a-rank)",
     ),
+    Reason.VIRTUAL_IP: _act(
+        "虚拟 IP 无节点持有或被多个节点持有",
+        "read the log of keepalived on {node}, and allow VRRP (IP protocol 112) between the routers' nodes",
+        "需要处理：请在 {node} 上查看 keepalived 的日志，并在各路由节点之间放行 VRRP（IP 协议号 112）。",
+        RunbookSection("YrnodeVirtualIP"),
+        _LOGS,
+        condition="for 30 s, several nodes have held [the virtual IP](../runbook.md#yrnodevirtualip), or none has "
+        "although a router serves",
+    ),
     Reason.ROUTER_BUSY: _act(
         "路由无法重新加入 rank",
         "restart the router on {node}, unless yrnode does; it does not while the router is paused",

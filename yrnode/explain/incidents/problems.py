@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from yrnode.explain.incidents.address_holders import find_address_problem
 from yrnode.explain.incidents.cache_stalls import find_stalled_groups
 from yrnode.explain.status.postponed_work import describe_postponed_work
 from yrnode.model.cause import Cause, Reason
@@ -40,6 +41,7 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *_find_removed_nodes(snapshot),
         *(problem for problem in published if problem.blocks or problem.interrupts),
         *_find_etcd_problems(snapshot),
+        *filter(None, [find_address_problem(snapshot)]),
         *find_stalled_groups(snapshot),
         *_find_requests(snapshot),
         *_find_lost_ranks(snapshot),

@@ -6,7 +6,7 @@ import math
 from collections import deque
 from dataclasses import replace
 
-from yrnode.explain.incidents import history, lost_machines, open_incidents
+from yrnode.explain.incidents import address_holders, history, lost_machines, open_incidents
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
 from yrnode.explain.incidents.overview import build_overview
@@ -64,6 +64,7 @@ class IncidentTracker:
         unrouted = list_unrouted_nodes(snapshot)
         state.unrouted_since = {node: state.unrouted_since.get(node, snapshot.now) for node in unrouted}
         state.unreachable_since = update_unreachable_times(snapshot)
+        state.address_fault_since = address_holders.update_fault_time(snapshot)
         if state.component_incidents != snapshot.component_incidents:
             snapshot = replace(snapshot, component_incidents=state.component_incidents)
         incidents = open_incidents.list_open_incidents(snapshot)
