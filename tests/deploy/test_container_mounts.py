@@ -140,6 +140,12 @@ def test_a_stopped_container_is_checked_with_its_own_mounts(place):
     assert (container.spec.files, commands) == ((KEY,), [])
 
 
+def test_only_a_new_container_gets_the_files_of_an_ascend_950():
+    old = FoundContainer(ContainerSpec("image", "1", files=(KEY,), directories=("/usr/lib/yrnode",)), True)
+    assert plan_container(HostContainers(old))[0].moves == []
+    assert "/etc/hixlep" in plan_container(HostContainers())[0].spec.files
+
+
 def test_the_image_is_searched_without_the_mounts_and_the_user():
     options = ("--workdir=/w", "-w=/w", "--user=7", "--volume=/w:/w", "--ulimit=nproc=9")
     _, [command] = plan_container(HostContainers(), options)

@@ -33,5 +33,6 @@ def test_a_critical_npu_of_another_node_is_shown_and_restarts_nothing(tmp_path):
 
         series = 'kind="host-changed",node="n0",problem_node="n1",specific_alert=""} 1'
         nodes.wait("the series of the alert", lambda: series in other.get("/metrics")[1])
+        assert 'yrnode_npu_health{health="Critical",node="n1",npu="0"} 1' in nodes["n1"].get("/metrics")[1]
         status = other.status()
         assert (status["service"]["state"], status["groups"]["serve"]["generation"]) == ("serving", 1)

@@ -33,7 +33,8 @@ def list_driver_sources(specs: Sequence[ComponentSpec]) -> Iterator[tuple[str, S
     tool = npus.find_driver_tool(env, npus.TOOL)
     yield "host/npu-smi", partial(read_command, (tool or npus.TOOL, "info"), env=env if tool else None)
     if link_tool := npus.find_driver_tool(env, npus.LINK_TOOL):
-        devices = sorted({device for rank in ranks for device in rank.device_shares})
+        used = {device for rank in ranks for device in rank.device_shares}
+        devices = sorted(set(npus.Driver(env).find_physical_numbers(used).values()))
         yield "host/hccn_tool", partial(_read_links, link_tool, devices, env)
     if files := sorted(map(str, Path("/dev").glob("davinci*"))):
         yield "host/devices", partial(read_command, ("ls", "-ln", *files))

@@ -109,7 +109,8 @@ class Group(Model):
     """Number of nodes that share the NPUs of one rank. Each of them has 1 in `ranks`, and the first one of a rank
     runs its engine."""
     devices: dict[str, Devices] = Field(default={})
-    """NPU IDs on each node, in rank order. 0, 1, … when left out. Each server gets its own in ascending order."""
+    """Logical NPU IDs on each node, in rank order. 0, 1, … when left out. Each server gets its own in ascending
+    order."""
     mode: Literal["external", "headless", "hybrid"] = "external"
     """external: one server for each rank. headless: one server for each node, and the first one distributes the
     requests. hybrid: one server for each node, which distributes requests to its own ranks."""

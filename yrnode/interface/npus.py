@@ -8,7 +8,7 @@ from yrnode.interface.doc import Doc
 
 
 class NpuJson(TypedDict):
-    number: Annotated[int, Doc("the device number")]
+    number: Annotated[int, Doc("the logical number, as in a group's `devices`")]
     name: Annotated[str, Doc("the model of the chip")]
     health: Annotated[str, Doc("as `npu-smi` prints it, such as `OK`, `Warning`, `Alarm` or `Critical`")]
     used_bytes: Annotated[int, Doc("the device memory in use")]

@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 from yrnode.model.limits import Delay, Text
 
+HEALTH_LEVELS = ("OK", "Warning", "Alarm", "Critical")
+"""The documented values of an NPU's health. The tool may print others."""
+
 
 @dataclass(frozen=True)
 class Npu:

@@ -40,6 +40,7 @@ from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import KEEPALIVED, ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.npu import HEALTH_LEVELS, Npu
 from yrnode.model.rank_start import StartOutcome
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
@@ -105,6 +106,12 @@ GAUGES = {
         "Highest usage of the resource limit among the component's processes. Shared limits have no component.",
     ),
     "resource_low": ("component resource", "1 while the resource is nearly used up, otherwise 0."),
+    "npu_health": (
+        "npu health",
+        "1 for the current health of the NPU with this logical number, 0 for the others. Read once a minute.",
+    ),
+    "npu_memory_used_bytes": ("npu", "Device memory of the NPU that is in use. Read once a minute."),
+    "npu_memory_total_bytes": ("npu", "Size of the NPU's device memory."),
     "group_generation": ("group", "Current generation of the group. It increases with each restart."),
     "group_state": ("group state", "1 for the current state of the group, 0 for the other states."),
     "group_lost_ranks": ("group", "Number of failed ranks that the group runs without until its next restart."),
@@ -255,6 +262,8 @@ class Gauges:
             self.set("resource_low", use.low_since is not None, use.component, use.resource.value)
         for rank, standby in snapshot.standbys.items():
             self.set("standby_resident_bytes", standby.memory_bytes, rank, standby.state.value)
+        for npu in snapshot.npus.devices if snapshot.npus else ():
+            self._set_npu(npu)
         for group in snapshot.groups.values():
             self.set("group_generation", group.record.generation, group.name)
             self.set("engine_recoveries", group.record.recovery.count, group.name)
@@ -267,6 +276,13 @@ class Gauges:
         # Without a synced cluster state the other nodes are unknown, and have no series.
         if snapshot.cluster_synced:
             self._set_peers(snapshot)
+
+    def _set_npu(self, npu: Npu) -> None:
+        number = str(npu.number)
+        for health in dict.fromkeys((*HEALTH_LEVELS, npu.health)):
+            self.set("npu_health", health == npu.health, number, health)
+        self.set("npu_memory_used_bytes", npu.used_bytes, number)
+        self.set("npu_memory_total_bytes", npu.total_bytes, number)
 
     def _set_overview(self, snapshot: Snapshot) -> None:
         overview = build_overview(snapshot)

@@ -32,6 +32,7 @@ def npus(*devices, alarms=(), health="Alarm"):
 GOOD = npus(0, 1)
 ALARM = npus(0, 1, alarms=[1])
 CRITICAL = npus(0, 1, alarms=[1], health="Critical")
+WARNING = npus(0, 1, alarms=[1], health="Warning")
 RENUMBERED = npus(4, 5)
 SILENT = evaluate_npus(CommandResult("", "no answer", timed_out=True), REQUIRED, True)
 NO_DRIVER = evaluate_npus(CommandResult("", "exit code 187: dcmi module initialize failed"), REQUIRED, True)
@@ -79,7 +80,8 @@ def host(tmp_path, monkeypatch):
         ([GOOD, ALARM], "device 1 is Alarm"),
         ([ALARM, GOOD, ALARM], "device 1 is Alarm"),
         ([GOOD, npus(0, 1, alarms=[0, 1])], "device 0 is Alarm; device 1 is Alarm"),
-        ([ALARM, npus(0, 1, alarms=[0, 1])], "device 0 is Alarm"),
+        ([ALARM, npus(0, 1, alarms=[0, 1])], "device 0 is Alarm; device 1 is Alarm"),
+        ([ALARM, ALARM], "device 1 is Alarm"),
         ([CRITICAL, CRITICAL], "device 1 is Critical"),
         ([ALARM, ALARM, CRITICAL], "device 1 is Critical"),
         ([GOOD, npus(0, 2, 3)], "npu-smi shows devices 0, 2, 3, not 1"),
@@ -97,7 +99,7 @@ async def test_a_change_of_the_host_is_a_problem_with_the_words_of_its_tool(host
 
 
 @pytest.mark.parametrize(
-    "results", [[ALARM] * 2, [GOOD, SILENT], [GOOD, WARN_ONLY], [SILENT, RENUMBERED, RENUMBERED], [NO_DRIVER] * 3]
+    "results", [[WARNING] * 2, [GOOD, SILENT], [GOOD, WARN_ONLY], [SILENT, RENUMBERED, RENUMBERED], [NO_DRIVER] * 3]
 )
 async def test_these_results_are_no_change(host, results):
     assert not await host.check(*results)

@@ -165,7 +165,7 @@ def test_missing_unhealthy_and_busy_devices() -> None:
     ],
 )
 def test_the_links_of_npus(answer: CommandResult, verdict: str, words: str) -> None:
-    found = npus.evaluate_npu_links({4: answer})
+    found = npus.evaluate_npu_links({4: answer}, {4: 4})
     assert (found.severity, found.message) == (verdict, words)
 
 

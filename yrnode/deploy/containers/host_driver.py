@@ -21,8 +21,10 @@ _SEARCH_LISTS = {"PATH": npus.TOOL_PATH, "LD_LIBRARY_PATH": f"{_LIBRARIES}:{_LIB
 def read_driver(connection: AgentConnection) -> DriverReadings:
     devices = npus.parse_device_names(map(os.path.basename, connection.call(agent.find, "/dev/davinci*")))
     results = _run_on_host(connection, [[npus.TOOL, "info"]])
-    listed = (number for result in results.values() for number in parse_npu_info(result.output))
-    numbers = sorted({*devices, *listed})
+    listed = [device for result in results.values() for device in parse_npu_info(result.output).values()]
+    if unhealthy := [device for device in listed if device.health != "OK"]:
+        results |= _run_on_host(connection, list(map(npus.build_health_command, unhealthy)))
+    numbers = sorted({*devices, *(device.shown_number for device in listed)})
     for build_command in (npus.build_link_command, npus.build_address_command):
         results |= _run_on_host(connection, [build_command(npus.LINK_TOOL, number) for number in numbers])
     return DriverReadings(devices, results)

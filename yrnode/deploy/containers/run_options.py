@@ -25,7 +25,13 @@ HOST_FILES = (
     "/etc/ascend_install.info",
     "/etc/hccn.conf",
     "/etc/localtime",
+    # Only an Ascend 950 has these.
+    "/etc/hccl_rootinfo.json",
+    "/etc/hixlep",
+    "/lib/route.conf",
+    "/usr/bin/urma_admin",
 )
+"""A new container mounts those that the host has. No container is replaced because it lacks one."""
 NO_LABELS = "--security-opt=label=disable"
 # packaging/container/yrnode-container.service has the reasons.
 DEFAULTS = {

@@ -100,7 +100,7 @@ def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
     texts = {"host/devices": "".join(f"/dev/davinci{number}\n" for number in driver.devices)}
     for command, result in driver.results.items():
         tool = command.split()[0]
-        heading = "" if tool == npus.TOOL else f"--- {command}\n"
+        heading = "" if command == f"{npus.TOOL} info" else f"--- {command}\n"
         texts[f"host/{tool}"] = f"{texts.get(f'host/{tool}', '')}{heading}{result.output}{result.error}\n"
     return {name: text.encode for name, text in texts.items() if text}
 

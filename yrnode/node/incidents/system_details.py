@@ -27,9 +27,8 @@ from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
-from yrnode.programs.base.preflight.command import run_command, run_commands
+from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.vllm.preflight import npus
-from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 from yrnode.telemetry.events import EventLog
 
 SAMPLE_PERIOD_S = 1.0
@@ -248,21 +247,27 @@ def _read_kernel_buffer(last_s: float) -> list[str]:
 
 def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> tuple[dict[int, str], set[int]]:
     """Return what the tools report, such as `{3: "health Alarm, link DOWN"}`, and the devices with a known fault."""
+    driver = npus.Driver(env)
     broken = set()
     faults: dict[int, list[str]] = {number: [] for number in numbers}
-    if numbers and (tool := npus.find_driver_tool(env, npus.TOOL)):
-        result = run_command([tool, "info"], env)
-        devices = parse_npu_info(result.output)
+    if numbers and driver.has_tool(npus.TOOL):
+        result, devices = driver.read_npus(numbers)
         for number in numbers:
-            if number in devices and devices[number].health != "OK":
-                faults[number].append(f"health {devices[number].health}")
-                broken.add(number)
-            elif number not in devices and result.error:
+            device = devices.get(number)
+            if device is None and result.error:
                 faults[number].append(f"health unknown ({npus.TOOL}: {result.error})")
-    if numbers and (tool := npus.find_driver_tool(env, npus.LINK_TOOL)):
-        results = run_commands([npus.build_link_command(tool, number) for number in numbers], env)
-        for number, result in zip(numbers, results, strict=True):
-            if npus.parse_link_status(result.output) == "DOWN":
+            elif device is not None and device.health != "OK":
+                faults[number].append(f"health {device.condition}")
+                if device.is_faulty:
+                    broken.add(number)
+    if driver.has_tool(npus.LINK_TOOL):
+        links = {number: npus.parse_link_status(each.output) for number, each in driver.read_links(numbers).items()}
+        for number, link in links.items():
+            # If no link is up, these ports have no cables or their switch has failed. Neither is an NPU's fault.
+            if link == "DOWN" and "UP" in links.values():
                 faults[number].append("link DOWN")
                 broken.add(number)
+    for number, physical in driver.find_physical_numbers(numbers).items():
+        if faults[number] and physical != number:
+            faults[number].append(f"physical number {physical}")
     return {number: ", ".join(found) for number, found in faults.items() if found}, broken

@@ -9,14 +9,13 @@ from collections.abc import Mapping, Sequence
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.snapshot import ComponentView
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
-from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.vllm.preflight import npus
-from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
+from yrnode.programs.vllm.preflight.npu_smi import NpuDevice
 
 READ_PERIOD_S = 2.0
 ERROR_PERIOD_S = 60.0
 MAX_WAIT_S = 120.0
-"""Then the start is tried anyway: a container may number its devices differently from npu-smi."""
+"""Then the start is tried anyway: the logical numbers of the NPUs are unverified on hardware."""
 
 
 class DeviceMonitor:
@@ -38,7 +37,7 @@ class DeviceMonitor:
             device = self._devices.get(number)
             if device is not None and device.lacks_memory(share):
                 users = ", ".join(device.processes) or "an unknown process"
-                message = f"cannot start: the memory of NPU {number} is still in use by {users}"
+                message = f"cannot start: the memory of NPU {device.label} is still in use by {users}"
                 return Cause(Reason.DEVICE_BUSY, message, f"{device.used_mb} of {device.total_mb} MB", rank.name)
         return None
 
@@ -50,5 +49,5 @@ class DeviceHooks(LifecycleHooks):
 
 
 def _read_devices(env: Mapping[str, str]) -> dict[int, NpuDevice]:
-    tool = npus.find_driver_tool(env, npus.TOOL)
-    return parse_npu_info(run_command([tool, "info"], env).output) if tool else {}
+    driver = npus.Driver(env)
+    return driver.read_npus()[1] if driver.has_tool(npus.TOOL) else {}

@@ -9,6 +9,10 @@ Each chip has two rows:
 
 The first row has the number of the card, the second one those of the chip and of the device. Cards with one chip have
 no device number, because it is that of the card. An A5 has no chip number either.
+
+These device numbers are physical, like those in /dev and of `hccn_tool`. CANN and the cluster file use logical numbers,
+which count the accessible NPUs from 0. They differ in a container with some of the NPUs, and on a host that has booted
+without one. Only the table of an A5 has logical numbers.
 """
 
 from __future__ import annotations
@@ -18,12 +22,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from yrnode.model.redaction import shorten_text
+
 DRIVER_SHARE = 0.1
 """The driver itself uses up to this share of an idle device's memory. vLLM's shares are of the rest."""
 _HEALTH = "health"
 _PROCESS_ID = "process id"
 _PROCESS_NAME = "process name"
 _MEMORY = re.compile(r"(\d+)\s*/\s*(\d+)")
+_FAULT_FIELD = re.compile(r"(?im)^[ \t]*Error (?:Code|Information)[ \t]*:(.*)")
+_MAX_FAULT_LENGTH = 200
 
 Row = Sequence[str]
 
@@ -33,6 +41,9 @@ class NpuDevice:
     """An NPU as npu-smi shows it. `processes`: those that use the device, as `name (pid N)`."""
 
     number: int
+    """The logical number."""
+    shown_number: int
+    """The number in npu-smi's table."""
     card: int
     chip: int
     name: str
@@ -40,14 +51,37 @@ class NpuDevice:
     used_mb: int
     total_mb: int
     processes: tuple[str, ...] = ()
+    fault: str = ""
+    """The driver's error code with its explanation, if it was read."""
+
+    @property
+    def label(self) -> str:
+        """The number for messages."""
+        return str(self.number) + ("" if self.number == self.shown_number else f" ({self.shown_number} in npu-smi)")
+
+    @property
+    def condition(self) -> str:
+        return f"{self.health} ({self.fault})" if self.fault else self.health
+
+    @property
+    def is_faulty(self) -> bool:
+        """Whether the health may explain a failure. Many harmless error codes give `Warning`."""
+        return self.health not in ("OK", "Warning")
+
+    @property
+    def is_a5(self) -> bool:
+        return self.name.startswith("Ascend950")
 
     def lacks_memory(self, share: float) -> bool:
         """Whether other processes leave too little for a rank that uses this share of the memory."""
         return self.used_mb > (1 - share + DRIVER_SHARE) * self.total_mb
 
 
-def parse_npu_info(text: str) -> dict[int, NpuDevice]:
-    """Return the devices by number. Unknown lines are ignored."""
+def parse_npu_info(text: str, device_files: Sequence[int] = ()) -> dict[int, NpuDevice]:
+    """Return the devices by logical number. Unknown lines are ignored.
+
+    `device_files`: the numbers of the NPUs in /dev, ascending. If they do not fit the table, its own numbers are used.
+    """
     lines = (line.strip() for line in text.splitlines())
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("|")]
     end = next((index for index, row in enumerate(rows) if _find_column(row, _PROCESS_ID)), len(rows))
@@ -55,7 +89,21 @@ def parse_npu_info(text: str) -> dict[int, NpuDevice]:
     for chip, process in _parse_processes(rows[end:]):
         if chip in devices:
             devices[chip] = replace(devices[chip], processes=(*devices[chip].processes, process))
-    return {device.number: device for device in devices.values()}
+    return _number_logically({device.number: device for device in devices.values()}, device_files)
+
+
+def _number_logically(shown: dict[int, NpuDevice], device_files: Sequence[int]) -> dict[int, NpuDevice]:
+    # An NPU that has vanished from the table keeps its file, so the others keep their numbers.
+    order = sorted(shown) if len(shown) == len(device_files) else device_files
+    if not shown.keys() <= set(order) or any(device.is_a5 for device in shown.values()):
+        return shown
+    return {at: replace(shown[number], number=at) for at, number in enumerate(order) if number in shown}
+
+
+def parse_fault(text: str) -> str:
+    """Return the error code and its explanation from `npu-smi info -t health`, or an empty string."""
+    values = (" ".join(value.split()) for value in _FAULT_FIELD.findall(text))
+    return shorten_text(": ".join(value for value in values if value not in ("", "NA", "N/A")), _MAX_FAULT_LENGTH)
 
 
 def _parse_devices(rows: Sequence[Row]) -> Iterator[NpuDevice]:
@@ -71,7 +119,7 @@ def _parse_devices(rows: Sequence[Row]) -> Iterator[NpuDevice]:
             used, total = memory[-1]
             number = int(chip[1] if len(chip) > 1 else card[0])
             chip_number = int(chip[0]) if chip else 0
-            yield NpuDevice(number, int(card[0]), chip_number, card[1], first[column], int(used), int(total))
+            yield NpuDevice(number, number, int(card[0]), chip_number, card[1], first[column], int(used), int(total))
 
 
 def _parse_processes(rows: Sequence[Row]) -> Iterator[tuple[tuple[int, int], str]]:

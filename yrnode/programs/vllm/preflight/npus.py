@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.model.npu import Npu
 from yrnode.programs.base.preflight.command import TIMEOUT_S, CommandResult, run_command, run_commands
 from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, DriverReadings, Finding, PreflightContext
-from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
+from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_fault, parse_npu_info
 
 NAME = "NPUs"
 TOOL = "npu-smi"
@@ -25,6 +25,8 @@ ADDRESSES = "NPU addresses"
 ADDRESS_FILE = "/etc/hccn.conf"
 LINK_TOOL = "hccn_tool"
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/local/Ascend/driver/tools"
+FAULT_TIMEOUT_S = 2.5
+"""For the error codes. Together with the table, they must fit into the time limit of a host check."""
 _IN_OTHER_CONTAINER = "because the device is used"
 _LINK_STATUS = re.compile(r"link status\s*:\s*(\w+)", re.IGNORECASE)
 
@@ -47,6 +49,7 @@ class Driver:
     root: Path = Path("/")
 
     def list_devices(self) -> list[int]:
+        """Return the physical numbers of the NPUs in /dev. The index of each is its logical number."""
         if self.readings:
             return self.readings.devices
         return parse_device_names(path.name for path in (self.root / "dev").glob("davinci*"))
@@ -62,6 +65,30 @@ class Driver:
             return [self.readings.results.get(" ".join(argv), missing) for argv in commands]
         located = [[find_driver_tool(self.env, name) or name, *arguments] for name, *arguments in commands]
         return run_commands(located, self.env, timeout_s)
+
+    def find_physical_numbers(self, numbers: Iterable[int]) -> dict[int, int]:
+        """Return the physical number for each logical one. Without a file in /dev, they count as equal."""
+        files = dict(enumerate(self.list_devices()))
+        return {number: files.get(number, number) for number in sorted(numbers)}
+
+    def read_npus(self, explained: Collection[int] = ()) -> tuple[CommandResult, dict[int, NpuDevice]]:
+        """Return the result of `npu-smi info`, and its NPUs by logical number.
+
+        Those among `explained` that are not healthy get their error code.
+        """
+        [result] = self.run_tools([[TOOL, "info"]])
+        devices = parse_npu_info(result.output, self.list_devices())
+        unhealthy = [device for device in devices.values() if device.number in explained and device.health != "OK"]
+        details = self.run_tools(list(map(build_health_command, unhealthy)), FAULT_TIMEOUT_S)
+        for device, detail in zip(unhealthy, details, strict=True):
+            devices[device.number] = replace(device, fault=parse_fault(detail.output))
+        return result, devices
+
+    def read_links(self, numbers: Iterable[int]) -> dict[int, CommandResult]:
+        """Return what `hccn_tool` reports about the link of each NPU, by logical number."""
+        physical = self.find_physical_numbers(numbers)
+        results = self.run_tools([build_link_command(LINK_TOOL, number) for number in physical.values()])
+        return dict(zip(physical, results, strict=True))
 
 
 def create_driver(context: PreflightContext) -> Driver:
@@ -118,40 +145,47 @@ def check_npus(context: PreflightContext) -> list[Finding]:
         return [
             Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice).as_unchecked()
         ]
-    [result] = driver.run_tools([[TOOL, "info"]])
+    result, devices = driver.read_npus(required)
     if context.record_npus:
-        context.record_npus(tuple(map(_summarize_device, parse_npu_info(result.output).values())))
+        context.record_npus(tuple(map(_summarize_device, devices.values())))
     if context.is_trial:
-        return _evaluate_busy_npus(result, required, len(driver.list_devices()))
-    return evaluate_npus(result, required, context.node_running, len(driver.list_devices()))
+        return _evaluate_busy_npus(result, required, len(driver.list_devices()), devices)
+    return evaluate_npus(result, required, context.node_running, len(driver.list_devices()), devices)
 
 
 def _summarize_device(device: NpuDevice) -> Npu:
     return Npu(device.number, device.name, device.health, device.used_mb * 2**20, device.total_mb * 2**20)
 
 
-def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], device_files: int) -> list[Finding]:
+def _evaluate_busy_npus(
+    result: CommandResult, required: Mapping[int, float], device_files: int, devices: Mapping[int, NpuDevice]
+) -> list[Finding]:
     """Evaluate the NPUs for a trial. One line names all devices that are in use."""
     if _IN_OTHER_CONTAINER in result.output + result.stderr:
         message = "another container has them, so their number and health were not checked"
         return [Finding.expected(NAME, message).as_unchecked()]
-    found = evaluate_npus(result, required, node_running=True, device_files=device_files)
-    devices = parse_npu_info(result.output)
+    found = evaluate_npus(result, required, node_running=True, device_files=device_files, devices=devices)
     if busy := [number for number in required.keys() & devices if devices[number].lacks_memory(required[number])]:
         found.append(Finding.expected(NAME, f"devices in use: {_format_numbers(busy)}"))
     return found
 
 
 def evaluate_npus(
-    result: CommandResult, required: Mapping[int, float], node_running: bool, device_files: int = 0
+    result: CommandResult,
+    required: Mapping[int, float],
+    node_running: bool,
+    device_files: int = 0,
+    devices: Mapping[int, NpuDevice] | None = None,
 ) -> list[Finding]:
     """Check that the required NPUs exist, are healthy and have free memory.
 
     `required`: see `get_required_devices`. `device_files`: the number of NPUs in /dev.
+    `devices`: from `Driver.read_npus`, which knows more than the table in `result`.
 
     The memory is not checked while this node's own ranks use it.
     """
-    devices = parse_npu_info(result.output)
+    if devices is None:
+        devices = parse_npu_info(result.output, range(device_files))
     if not devices or not _is_complete(result.output):
         message = f"{TOOL} info: {result.error or ('incomplete table' if devices else result.describe_failure())}"
         needed = f"its table ({UNVERIFIED_ON_HARDWARE})"
@@ -176,9 +210,16 @@ def _find_missing_devices(
     advice = (
         "check the hardware and its driver, correct devices in the cluster file, or give the container these devices"
     )
-    # A container may number its devices differently, so it only needs enough of them.
+    if any(device.number != device.shown_number for device in devices.values()):
+        shown = _format_numbers(device.shown_number for device in devices.values())
+        message = (
+            f"the NPUs {shown} of {TOOL} are the devices {_format_numbers(devices)}, not {_format_numbers(missing)}"
+        )
+        advice = f"devices are logical numbers, which count the accessible NPUs from 0; {advice}"
+    # The numbering is known only from documents, so only too few NPUs block.
     # The files count too, because the table may have rows that the parser does not know.
     create = Finding.blocker if max(len(devices), device_files) < len(required) else Finding.warning
+    # This is false only if /dev does not fit the table, whose physical numbers then prove nothing.
     is_likely = max(required) >= len(devices) or device_files > len(devices)
     return [replace(create(NAME, message, needed, advice), devices=tuple(sorted(missing)), may_fail_start=is_likely)]
 
@@ -186,15 +227,17 @@ def _find_missing_devices(
 def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
     found = []
     if device.health != "OK":
-        advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
-        message = f"device {device.number} is {device.health}"
+        advice = f"see {' '.join(build_health_command(device))}, or do not use the device"
+        message = f"device {device.label} is {device.condition}"
         needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
-        finding = replace(Finding.warning(NAME, message, needed, advice), is_critical=device.health == "Critical")
-        is_minor = device.health == "Warning"
-        found.append(finding if is_minor else replace(finding, may_fail_start=True, devices=(device.number,)))
+        # Most faults that need a reset give only Alarm. The chip may keep working, so this is never a blocker.
+        finding = replace(
+            Finding.warning(NAME, message, needed, advice), is_critical=device.health in ("Alarm", "Critical")
+        )
+        found.append(replace(finding, may_fail_start=True, devices=(device.number,)) if device.is_faulty else finding)
     if device.lacks_memory(share):
         users = ", ".join(device.processes) or "an unknown process"
-        message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
+        message = f"device {device.label}: {device.used_mb} of {device.total_mb} MB used by {users}"
         needed = f"{share:.0%} of its memory free ({UNVERIFIED_ON_HARDWARE})"
         advice = "stop the process; yrnode clean shows leftovers of previous starts"
         found.append(Finding.warning(NAME, message, needed, advice))
@@ -216,8 +259,22 @@ def check_npu_links(context: PreflightContext) -> list[Finding]:
         message = f"no {LINK_TOOL}"
         needed = f"{LINK_TOOL} to check them"
         return [Finding.warning(LINKS, message, needed, f"mount {LINK_TOOL} into the container")]
-    results = driver.run_tools([build_link_command(LINK_TOOL, device) for device in devices])
-    return [evaluate_npu_links(dict(zip(devices, results, strict=True)))]
+    results = driver.read_links(devices)
+    is_rejected = not any(result.timed_out or parse_link_status(result.output) for result in results.values())
+    if results and is_rejected and _has_a5(driver):
+        message = f"the {LINK_TOOL} of an Ascend 950 needs a die and a port, so the links were not checked"
+        return [Finding.not_applicable(LINKS, message)]
+    return [evaluate_npu_links(results, driver.find_physical_numbers(devices))]
+
+
+def _has_a5(driver: Driver) -> bool:
+    _, devices = driver.read_npus()
+    return any(device.is_a5 for device in devices.values())
+
+
+def build_health_command(device: NpuDevice) -> list[str]:
+    chip = () if device.is_a5 else ("-c", str(device.chip))
+    return [TOOL, "info", "-t", "health", "-i", str(device.card), *chip]
 
 
 def build_link_command(tool: str, device: int) -> list[str]:
@@ -234,14 +291,14 @@ def parse_link_status(text: str) -> str:
     return match[1].upper() if match else ""
 
 
-def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
-    """Warn of NPU links that are not up. `results`: by device."""
+def evaluate_npu_links(results: Mapping[int, CommandResult], physical: Mapping[int, int]) -> Finding:
+    """Warn of NPU links that are not up. Both arguments are by logical number."""
     statuses = {n: parse_link_status(r.output) or r.describe_failure() for n, r in results.items()}
     problems = {device: status for device, status in statuses.items() if status != "UP"}
     if not problems:
         return Finding.ok(LINKS, f"{len(statuses)} links up", UNVERIFIED_ON_HARDWARE)
     message = ", ".join(f"device {device}: {status}" for device, status in problems.items())
-    advice = f"run {LINK_TOOL} -i {next(iter(problems))} -link -g, and check its cable and switch"
+    advice = f"run {LINK_TOOL} -i {physical[next(iter(problems))]} -link -g, and check its cable and switch"
     finding = Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)
     if any(result.timed_out for result in results.values()):
         finding = finding.as_unchecked(timed_out=True)
@@ -255,8 +312,9 @@ def check_npu_addresses(context: PreflightContext) -> list[Finding]:
     Transfers to an NPU fail if the file has another address for it, with errors that name neither.
     """
     written = dict(re.findall(r"(?m)^\s*address_(\d+)\s*=\s*([\d.]+)", context.read_host_file(ADDRESS_FILE)))
-    devices = [device for device in map(str, sorted(get_required_devices(context))) if device in written]
     driver = create_driver(context)
+    physical = driver.find_physical_numbers(get_required_devices(context))
+    devices = [device for device in map(str, sorted(set(physical.values()))) if device in written]
     if not driver.has_tool(LINK_TOOL) or not devices or context.host.cluster.has_one_node:
         return []
     results = driver.run_tools([build_address_command(LINK_TOOL, int(device)) for device in devices])
