@@ -135,6 +135,21 @@ async def test_the_log_of_another_node_is_filtered_and_redacted_there(lab):
     assert (code, list(map(json.loads, out.splitlines()))) == (0, lines)
 
 
+async def test_a_period_means_the_same_on_a_node_in_another_zone(lab, monkeypatch):
+    monkeypatch.setenv("TZ", "EST5")
+    lab.log.write_text("".join(f"2025-03-01T06:{minute:02}:00Z x\n" * 30 for minute in range(5)))
+    period = ("--since", "2025-03-01T14:01+08:00", "--until", "2025-03-01T14:02+08:00")
+    code, out, _ = await run_command("logs", RANK, *period, *lab.on_n0)
+    assert (code, out) == (0, "2025-03-01T06:01:00Z x\n" * 30 + "2025-03-01T06:02:00Z x\n" * 30)
+
+
+async def test_a_node_without_periods_sends_no_other_lines(lab, monkeypatch):
+    stream = PeerClient.stream
+    monkeypatch.setattr(PeerClient, "stream", lambda self, node, _, **query: stream(self, node, "/missing", **query))
+    expected = "node n1: its yrnode is too old for --since and --until; use -n, or upgrade it\n"
+    assert await run_command("logs", RANK, "--since", "1h", *lab.on_n0) == (1, "", expected)
+
+
 async def test_node_selects_a_node_on_another_host(lab, monkeypatch):
     monkeypatch.setenv("YRNODE_NODE", "n0")
     monkeypatch.setattr(running_config, "find_interface", lambda _: None)

@@ -1,6 +1,7 @@
 """The peer API, with which commands and daemons on other nodes reach this one. It changes nothing.
 
 GET  /logs?name=&lines=&follow=&probes=     the output of `yrnode logs`, as JSON lines
+GET  /logs/period?…&since=&until=           the same for a period, in seconds since the epoch
 GET  /requests?query=                       the result of `yrnode requests` for its access log, as one JSON line
 GET  /collect?log_bytes=                    the files of `yrnode collect`, as JSON lines
 GET  /status, /cache?window=                as on the node's own port
@@ -21,9 +22,11 @@ from aiohttp import web
 from yrnode.api.command_stream import CommandStreams
 from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.routes import READ_ROUTES, create_empty_app, parse_number
+from yrnode.api.timestamps import format_timestamp
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.json_text import parse_json_or
+from yrnode.model.moments import MAX_MOMENT
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.routing.relay_evidence import TrafficQuery
@@ -67,6 +70,8 @@ class PeerRoutes:
 
         app = create_empty_app(self._node, require_node)
         app.router.add_get("/logs", self._get_logs, allow_head=False)
+        # A route of its own, because 0.6.0 would ignore the period and send other lines.
+        app.router.add_get("/logs/period", self._get_logs, allow_head=False)
         app.router.add_get("/requests", self._search_requests, allow_head=False)
         app.router.add_get("/collect", self._get_files, allow_head=False)
         for path in ("/status", "/cache"):
@@ -98,7 +103,11 @@ class PeerRoutes:
     async def _get_logs(self, request: web.Request) -> web.StreamResponse:
         name = self._find_spec(request).name
         flags = [f"--{flag}" for flag in ("follow", "probes") if parse_number(request, flag)]
-        arguments = (name, "-n", str(parse_number(request, "lines")), *flags)
+        for option in ("since", "until"):
+            if option in request.query:
+                flags.append(f"--{option}={format_timestamp(min(parse_number(request, option), MAX_MOMENT))}")
+        count = ("-n", str(parse_number(request, "lines"))) if "lines" in request.query else ()
+        arguments = (name, *count, *flags)
         return await self._log_readers.send_output(request, build_yrnode_command("logs", *arguments, *self._options))
 
     async def _search_requests(self, request: web.Request) -> web.StreamResponse:

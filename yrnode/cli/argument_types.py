@@ -1,13 +1,19 @@
 """Values of command-line options."""
 
 import argparse
-import re
 import time
-from datetime import datetime
 
-from yrnode.model.units import parse_duration, parse_time_span
+from yrnode.model.errors import UsageError
+from yrnode.model.moments import DAY_S, MAX_MOMENT, is_time_of_day, parse_typed_time
+from yrnode.model.units import parse_duration
 
-MOMENT_HELP = "a time ago, such as 12h or 7d, or a date, such as 2026-03-01 or 2026-03-01T08:00"
+MOMENT_HELP = "a time ago (10m, 7d), a time of day (14:03) or a date (2026-03-01, 03-01 14:03:05)"
+
+
+class Moment(float):
+    """Seconds since the epoch, with the text from which they were parsed."""
+
+    text: str
 
 
 def parse_count(text: str) -> int:
@@ -30,14 +36,27 @@ def parse_time(text: str) -> float:
         raise argparse.ArgumentTypeError(str(e)) from None
 
 
-def parse_moment(text: str) -> float:
-    """Parse a point in time into seconds since the epoch. A date without a time zone is in that of this host."""
+def parse_moment(text: str) -> Moment:
+    """Parse a point in time. Without a time zone it is in that of this host, in which the commands print times."""
     try:
-        if re.match(r"[0-9]{4}-", text):
-            return max(0.0, datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp())
-        return max(0.0, time.time() - parse_time_span(text))
+        moment = Moment(min(max(0.0, parse_typed_time(text, time.time())), MAX_MOMENT))
     except (ValueError, OverflowError, OSError):
         raise argparse.ArgumentTypeError(f"{text!r} is not a valid time; use {MOMENT_HELP}") from None
+    moment.text = text
+    return moment
+
+
+def resolve_until(args: argparse.Namespace) -> float | None:
+    """Return the end of the period of `--since` and `--until`. Raises UsageError if it is before the start."""
+    since: Moment | None = args.since
+    until: Moment | None = args.until
+    if since is None or until is None or since <= until:
+        return until
+    # At 14:05, the period from 14:00 to 14:10 does not end yesterday.
+    if is_time_of_day(until.text) and (later := parse_typed_time(until.text, since + DAY_S / 2)) >= since:
+        return later
+    start, end = (time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at)) for at in (since, until))
+    raise UsageError(f"yrnode {args.verb}: --since is after --until ({start} and {end}); use an earlier --since")
 
 
 def parse_revision(text: str) -> int:

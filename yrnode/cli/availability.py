@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from yrnode.api.timestamps import format_local_time
-from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
+from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.status_tables import build_relay_table
 from yrnode.cli.table import format_seconds, format_table, print_result
@@ -31,9 +31,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.until is not None and args.until <= args.since:
+    until = resolve_until(args)
+    if until == args.since:
         raise UsageError("yrnode availability: --until is not after --since; use an earlier --since")
-    report = read_availability(DaemonClient(locate_daemon(args)), args.since, args.until)
+    report = read_availability(DaemonClient(locate_daemon(args)), args.since, until)
     print_result(args, report, format_report(report, args.n))
     return 0
 

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import argparse
-import itertools
+import contextlib
 import json
 import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from yrnode.cli import broken_pipe
-from yrnode.cli.argument_types import parse_count
+from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable, locate_daemon
 from yrnode.cli.log_follower import LogFollower
-from yrnode.cli.peer_client import PeerClient, PeerRejection
+from yrnode.cli.log_period import LogPart, read_all_lines, read_last_lines, select_period
+from yrnode.cli.peer_client import PeerClient, PeerError, PeerRejection, PeerTooOld
 from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import CommandFailed, UsageError
@@ -37,8 +38,6 @@ _DEFAULT_LINES = 50
 _POLL_PERIOD_S = 0.2
 _FILES_PERIOD_S = 2.0
 """How often the daemon is asked for the component's files."""
-MAX_TAIL_BYTES = 16 * 1024**2
-"""The most bytes that are read from a file's end. It may have no line breaks, or be sparse and terabytes long."""
 MAX_REMOTE_LINES = 10**9
 """The most lines that are requested from another node, which is more than its files can have."""
 _PASSED_PROBE = re.compile(
@@ -50,9 +49,10 @@ _PASSED_PROBE = re.compile(
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="a component, for example rank/serve/0")
     parser.add_argument("-f", "--follow", action="store_true", help="follow new lines until Ctrl-C")
-    parser.add_argument(
-        "-n", type=parse_count, default=_DEFAULT_LINES, metavar="N", help="the last N lines (default: 50)"
-    )
+    parser.add_argument("--since", type=parse_moment, metavar="TIME", help=f"show all lines from {MOMENT_HELP}")
+    parser.add_argument("--until", type=parse_moment, metavar="TIME", help="the end, in the same form (default: now)")
+    count = f"the last N lines (default: {_DEFAULT_LINES}, or all with --since)"
+    parser.add_argument("-n", type=parse_count, metavar="N", help=count)
     parser.add_argument(
         "--probes", action="store_true", help="also show successful health checks and reads of metrics"
     )
@@ -64,6 +64,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the lines with secrets redacted, as text or one JSON object each."""
+    args.until = resolve_until(args)
+    if args.follow and args.until is not None:
+        raise UsageError("yrnode logs: --follow has no end; use either --follow or --until")
+    if args.n is None and args.since is None:
+        args.n = _DEFAULT_LINES
     if cluster := find_cluster_of_other_node(args):
         _print_remote_lines(args, cluster, args.node)
         return 0
@@ -103,9 +108,15 @@ def _print_remote_lines(args: argparse.Namespace, cluster: Cluster, node: str) -
     client = PeerClient(cluster, f"logs of {args.name} on {node}", f"run this command on {node}")
 
     def read_lines() -> Iterator[str]:
-        options = {"lines": min(args.n, MAX_REMOTE_LINES), "follow": int(args.follow), "probes": int(args.probes)}
+        period = {name: int(at) for name, at in (("since", args.since), ("until", args.until)) if at is not None}
+        options = {"follow": int(args.follow), "probes": int(args.probes), **period}
+        if args.n is not None:
+            options["lines"] = min(args.n, MAX_REMOTE_LINES)
+        path = "/logs/period" if period else "/logs"
         try:
-            yield from (str(entry.get("line")) for entry in client.stream(node, "/logs", name=args.name, **options))
+            yield from (str(entry.get("line")) for entry in client.stream(node, path, name=args.name, **options))
+        except PeerTooOld:  # Delete in 0.8.0
+            raise PeerError(node, "its yrnode is too old for --since and --until; use -n, or upgrade it") from None
         except PeerRejection as e:
             raise UsageError(str(e)) from None
 
@@ -141,7 +152,12 @@ def _print_local_lines(args: argparse.Namespace, location: DaemonLocation) -> No
         raise CommandFailed(f"{args.name}: no output in {location.log_dir}; yrnode status lists the components")
     try:
         follower = LogFollower(files[-1])
-        print_lines(read_last_lines(files, args.n, follower.end, is_shown))
+        with contextlib.ExitStack() as stack:
+            parts = select_period(_open_files(files, follower.end, stack), args.since, args.until)
+            if args.n is None:
+                print_lines(filter(is_shown, read_all_lines(parts)))
+            else:
+                print_lines(read_last_lines(parts, args.n, is_shown))
         if args.follow:
             broken_pipe.exit_on_broken_pipe()
             updated_at = time.monotonic()
@@ -157,18 +173,7 @@ def _print_local_lines(args: argparse.Namespace, location: DaemonLocation) -> No
         raise CommandFailed(f"{e.filename}: permission denied; use sudo") from None
 
 
-def read_last_lines(files: list[Path], count: int, newest_end: int, is_shown: Callable[[bytes], bool]) -> list[bytes]:
-    """Return the last lines of consecutive files, oldest first.
-
-    The newest file is read up to the byte `newest_end`.
-    """
-    lines: list[bytes] = []
-    for file in reversed(files):
-        if len(lines) < count:
-            with file.open("rb") as log:
-                end = newest_end if file == files[-1] else log.seek(0, os.SEEK_END)
-                size = min(end, MAX_TAIL_BYTES)
-                log.seek(end - size)
-                shown = filter(is_shown, reversed(log.read(size).splitlines()))
-                lines = list(itertools.islice(shown, min(count - len(lines), size)))[::-1] + lines
-    return lines
+def _open_files(paths: list[Path], newest_end: int, stack: contextlib.ExitStack) -> list[LogPart]:
+    """Open all files at once, so that a later rotation hides none. The newest ends at the byte `newest_end`."""
+    files = [stack.enter_context(path.open("rb")) for path in paths]
+    return [LogPart(file, 0, newest_end if file is files[-1] else file.seek(0, os.SEEK_END)) for file in files]

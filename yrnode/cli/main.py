@@ -84,12 +84,29 @@ class CommandParser(argparse.ArgumentParser):
             action = self._option_string_actions.get(word)
             if action and (action.nargs, action.metavar) == ("?", "TIME") and following[:1].isalpha():
                 words[at] = f"{word}={action.const}"
-        parsed, unknown = super().parse_known_args(words, namespace)
+        parsed, unknown = super().parse_known_args(self._join_dates(words), namespace)
         if self.get_default("passed_words") is None:
             return parsed, unknown
         # The command passes them on to another program.
         parsed.passed_words = unknown
         return parsed, []
+
+    def _join_dates(self, words: Sequence[str]) -> list[str]:
+        """Join a date and a time that were pasted without quotes. Otherwise the time would be taken for a name."""
+        options = {"--since", "--until"} & self._option_string_actions.keys()
+        if not options:
+            return list(words)
+        from yrnode.model.moments import is_date, is_time_of_day
+
+        joined: list[str] = []
+        for word in words:
+            # The date is a word of its own, or follows an equals sign.
+            before = [part for each in joined[-2:] for part in each.split("=")][-2:]
+            if len(before) == 2 and before[0] in options and is_date(before[1]) and is_time_of_day(word):
+                joined[-1] += f" {word}"
+            else:
+                joined.append(word)
+        return joined
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{self.prog}: {message}; see {self.prog} --help")

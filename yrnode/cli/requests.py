@@ -12,7 +12,7 @@ from dataclasses import asdict
 
 from pydantic import TypeAdapter, ValidationError
 
-from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
+from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonLocation, locate_daemon
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
@@ -88,12 +88,12 @@ def _parse_query(text: str) -> RequestQuery:
 
 
 def _build_query(args: argparse.Namespace) -> RequestQuery:
-    until = math.inf if args.until is None else args.until
+    end = resolve_until(args)
+    # The lists show whole seconds, and a time that is copied from them must include its request.
+    until = math.inf if end is None else math.nextafter(math.floor(end) + 1, 0)
     since = args.since
     if since is None:
-        since = 0.0 if args.id else max(0.0, min(until, time.time()) - DEFAULT_WINDOW_S)
-    if since > until:
-        raise UsageError("requests: --since is after --until")
+        since = 0.0 if args.id else max(0.0, min(math.inf if end is None else end, time.time()) - DEFAULT_WINDOW_S)
     return RequestQuery(args.n, args.id or "", args.client or "", since, until, args.key or "")
 
 

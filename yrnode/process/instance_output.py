@@ -13,12 +13,13 @@ from yrnode.process.paths import open_regular
 
 MAX_OUTPUT_BYTES = 128 * 1024
 BLOCK_BYTES = 256 * 1024
+HEADER_PREFIX = b"--- yrnode: "
 COLOUR = re.compile(r"\x1b\[[\d;]*m")
 
 
 def format_header(name: str, instance: str, generation: int) -> bytes:
     """Return the line that begins the output of an instance."""
-    return f"--- yrnode: {name} instance {instance} generation {generation}\n".encode()
+    return HEADER_PREFIX + f"{name} instance {instance} generation {generation}\n".encode()
 
 
 def read_instance_output(path: Path, instance: str) -> list[str]:
