@@ -146,7 +146,7 @@ class FakeNodeHandle:
         return {"request": "drain", "target": target, "components": [R0], "accepted": not dry_run}
 
     async def request_control(
-        self, request: str, target: str, requester: Requester, reason: str, dry_run: bool, drain_s: float
+        self, request: str, target: str, requester: Requester, reason: str, dry_run: bool, drain_s: float, force: bool
     ) -> dict[str, Any]:
         await asyncio.sleep(0)
         if target not in ("worker", "idle"):

@@ -53,7 +53,6 @@ MAX_APPLY_BYTES = 4 * MAX_BYTES
 
 _LOCATION: web.AppKey[LocationJson] = web.AppKey("location")
 _ANY_BODY = dict[str, Any]
-_FIELDS = get_type_hints(ControlRequest)
 
 
 def create_control_app(node: NodeHandle, location: LocationJson | None = None) -> web.Application:
@@ -132,11 +131,12 @@ def _parse_control_request(kind: type[ControlRequest], body: dict[str, Any]) -> 
     timeout_s = others.pop("timeout_s", 0) if hasattr(kind, "timeout_s") else 0
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
         raise web.HTTPBadRequest(text="timeout_s must be a number of seconds")
+    fields = {name: hint for name, hint in get_type_hints(kind).items() if name != "timeout_s"}
     for key, value in others.items():
-        if key not in _FIELDS:
-            raise web.HTTPBadRequest(text=f"unknown field {ascii(key)[:40]}; there are {', '.join(_FIELDS)}")
-        if not isinstance(value, _FIELDS[key]):
-            raise web.HTTPBadRequest(text=f"{key} must be of type {_FIELDS[key].__name__}")
+        if key not in fields:
+            raise web.HTTPBadRequest(text=f"unknown field {ascii(key)[:40]}; there are {', '.join(fields)}")
+        if not isinstance(value, fields[key]):
+            raise web.HTTPBadRequest(text=f"{key} must be of type {fields[key].__name__}")
         try:
             # Command lines in other encodings become strings that etcd cannot store.
             str(value).encode()
@@ -164,7 +164,8 @@ async def _get_location(request: web.Request) -> web.Response:
 
 async def _request_verb(verb: str, node: NodeHandle, body: ControlRequest, requester: Requester) -> object:
     drain_s = getattr(body, "timeout_s", 0.0)
-    return await node.request_control(verb, body.target, requester, body.reason, body.dry_run, drain_s)
+    force = getattr(body, "force", False)
+    return await node.request_control(verb, body.target, requester, body.reason, body.dry_run, drain_s, force)
 
 
 async def _request_drain(node: NodeHandle, body: DrainRequest, requester: Requester) -> object:

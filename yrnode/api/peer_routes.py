@@ -7,6 +7,7 @@ GET  /collect?log_bytes=                    the files of `yrnode collect`, as JS
 GET  /status, /cache?window=                as on the node's own port
 GET  /npus                                  its `NodeNpus`
 GET  /traffic                               its `NodeTraffic`
+POST /restart-check                         its `RestartCheck` for a `RestartQuery`
 POST /traffic-check                         its `RelayEvidence` for a `TrafficQuery`
 POST /verify/{check,counts,prompt}?name=    one step of `yrnode verify` for one rank of this node
 """
@@ -16,6 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import asdict, replace
+from typing import TypeVar
 
 from aiohttp import web
 
@@ -27,6 +29,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.json_text import parse_json_or
 from yrnode.model.moments import MAX_MOMENT
+from yrnode.model.restart_check import RestartQuery
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.routing.relay_evidence import TrafficQuery
@@ -40,6 +43,15 @@ from yrnode.store import codec
 MAX_LOG_READERS = 8
 MAX_SEARCHES = 4
 MAX_COLLECTIONS = 1
+
+T = TypeVar("T")
+
+
+async def _read_query(kind: type[T], request: web.Request) -> T:
+    try:
+        return codec.load_record(kind, parse_json_or(await request.read(), None))
+    except codec.InvalidValueError as e:
+        raise UsageError(f"invalid request: {e}") from None
 
 
 class PeerRoutes:
@@ -78,6 +90,7 @@ class PeerRoutes:
             app.router.add_get(path, READ_ROUTES[f"GET {path}"].handler)
         app.router.add_get("/npus", self._get_npus)
         app.router.add_get("/traffic", self._get_traffic)
+        app.router.add_post("/restart-check", self._check_restart)
         app.router.add_post("/traffic-check", self._get_evidence)
         app.router.add_post("/verify/check", self._check_rank)
         app.router.add_post("/verify/counts", self._read_counts)
@@ -130,11 +143,12 @@ class PeerRoutes:
         return web.json_response(text=json.dumps(self._node.report_traffic(), default=vars))
 
     async def _get_evidence(self, request: web.Request) -> web.Response:
-        try:
-            query = codec.load_record(TrafficQuery, parse_json_or(await request.read(), None))
-        except codec.InvalidValueError as e:
-            raise UsageError(f"invalid request: {e}") from None
+        query = await _read_query(TrafficQuery, request)
         return web.json_response(asdict(await self._node.report_evidence(query)))
+
+    async def _check_restart(self, request: web.Request) -> web.Response:
+        query = await _read_query(RestartQuery, request)
+        return web.json_response(asdict(await self._node.report_restart_check(query)))
 
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)

@@ -56,6 +56,7 @@ class DrainRequest(ControlRequest):
 @dataclass(frozen=True)
 class DrainedRestartRequest(ControlRequest):
     timeout_s: Annotated[float, Doc("the drain timeout; 0 restarts immediately")] = 60.0
+    force: Annotated[bool, Doc("skip the host checks")] = False
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,9 @@ from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
 
 REQUEST_TIMEOUT_S = 5.0
-"""The timeout of a request to the daemon. A pause may take longer, since the other nodes have to accept it."""
+"""The timeout of a request to the daemon."""
+_EXTRA_TIMEOUTS_S = {"pause": ACCEPT_TIMEOUT_S, "resume": ACCEPT_TIMEOUT_S, "restart": 10.0}
+"""By verb: for the other nodes to accept a pause, or to check their hosts."""
 _POLL_PERIOD_S = 0.1
 _RESTART_MARGIN_S = 60.0
 """The extra time to wait for a restart after a drain, in which the router may have to stop."""
@@ -43,6 +45,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("target", metavar="TARGET", help=target)
     if verb == "restart":
         add_time_option(parser, "--drain", "1m", "how long to wait for in-flight requests; 0s restarts immediately")
+        text = "skip the host checks, which refuse to stop a serving group that could not start again"
+        parser.add_argument("--force", action="store_true", help=text)
     if verb == "stop":
         text = "first wait for in-flight requests, for at most this time (1m if none is given)"
         parser.add_argument("--drain", type=parse_time, nargs="?", const="1m", metavar="TIME", help=text)
@@ -59,12 +63,13 @@ def run(args: argparse.Namespace) -> int:
     if args.verb == "fence" and not args.confirm_off:
         risk = "if it still runs, its ranks could disturb those that replace them"
         raise UsageError(f"fence {args.target}: {risk}; make sure that it is off, then add --confirm-off")
-    accept_s = ACCEPT_TIMEOUT_S if args.verb in ("pause", "resume") else 0.0
-    client = DaemonClient(locate_daemon(args), accept_s + REQUEST_TIMEOUT_S)
+    client = DaemonClient(locate_daemon(args), _EXTRA_TIMEOUTS_S.get(args.verb, 0.0) + REQUEST_TIMEOUT_S)
     path = f"/control/{args.verb}"
     body = {"target": args.target, "reason": args.reason}
     if getattr(args, "drain", None) is not None:
         body["timeout_s"] = args.drain
+    if getattr(args, "force", False):
+        body["force"] = True
     if not confirm_request(args, client, path, body, format_impact):
         return 0
     result = client.post(path, body)
@@ -138,6 +143,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
     notes += impact["cache_notes"]
     notes += impact["revision_notes"]
+    notes += impact.get("check_notes", [])
     notes += impact["obstacles"]
     return [*lines, *(f"  {note}" for note in notes)]
 

@@ -1,4 +1,4 @@
-"""Read the traffic and the NPUs of other nodes through their peer API, and only on demand."""
+"""Read the traffic, the NPUs and the host checks of other nodes through their peer API, and only on demand."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -18,6 +18,7 @@ from yrnode.config.layout import list_node_groups, list_node_servers
 from yrnode.config.ports import find_peer_port
 from yrnode.model.json_text import parse_json
 from yrnode.model.npu import NodeNpus
+from yrnode.model.restart_check import RestartCheck, RestartQuery
 from yrnode.model.traffic import NodeTraffic
 from yrnode.model.traffic_check import RelayEvidence
 from yrnode.programs.base.checks.http import describe_request_error
@@ -31,6 +32,7 @@ NOT_REPORTING = "yrnode does not report there"
 TIMEOUT_S = 1.5
 """The timeout for all nodes together, because `yrnode status` waits for them."""
 EVIDENCE_TIMEOUT_S = 5.0
+RESTART_CHECK_TIMEOUT_S = 5.0
 NODES_AT_ONCE = 32
 MIN_PERIOD_S = 4.0
 PERIOD_PER_NODE_S = 0.1
@@ -100,9 +102,25 @@ class PeerTraffic:
     ) -> list[RelayEvidence]:
         """Return what the relays of these nodes show for a `TrafficQuery`."""
         request = _PeerRequest("/traffic-check", RelayEvidence, EVIDENCE_TIMEOUT_S, query)
-        present = [node for node in nodes if node in cluster.nodes and node not in absent]
-        responses = dict.fromkeys(nodes, NOT_REPORTING) | await self._read_nodes(cluster, present, request)
+        responses = await self._read_present(cluster, nodes, absent, request)
         return [_describe_gap(n, found) if isinstance(found, str) else found for n, found in responses.items()]
+
+    async def read_restart_checks(
+        self, cluster: Cluster, nodes: list[str], absent: Collection[str], query: RestartQuery
+    ) -> dict[str, RestartCheck]:
+        """Let these nodes check their hosts."""
+        request = _PeerRequest("/restart-check", RestartCheck, RESTART_CHECK_TIMEOUT_S, asdict(query))
+        responses = await self._read_present(cluster, nodes, absent, request)
+        return {
+            n: RestartCheck(gap=str(found)) if isinstance(found, str) else found for n, found in responses.items()
+        }
+
+    async def _read_present(
+        self, cluster: Cluster, nodes: list[str], absent: Collection[str], request: _PeerRequest[T]
+    ) -> dict[str, T | str]:
+        present = [node for node in nodes if node in cluster.nodes and node not in absent]
+        responses = await self._read_nodes(cluster, present, request)
+        return {node: responses.get(node, NOT_REPORTING) for node in nodes}
 
     async def _read_recent(
         self, cluster: Cluster, nodes: list[str], absent: Collection[str], request: _PeerRequest[T]

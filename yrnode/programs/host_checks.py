@@ -68,6 +68,7 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
         programs.NAME: _check_programs,
         "clock": clock_sync.check_clock_sync,
     },
+    Stage.RESTART: {"network": network.check_network},
     Stage.QUICK: {
         "OOM killer": check_group_kill,
         ports.RANGE: ports.check_port_range,
@@ -182,6 +183,14 @@ def _find_blockers(context: PreflightContext) -> list[Finding]:
     checks = [("start", run_start_checks), *list_checks(Stage.QUICK, Stage.REVISION, Stage.LAUNCH)]
     found = apply_warn_only(run_concurrently(checks, context, FULL_TIMEOUT_S), context.host.cluster)
     return [finding for finding in found if finding.severity is Severity.BLOCKER]
+
+
+def list_restart_findings(context: PreflightContext, groups: Collection[str]) -> list[Finding]:
+    """Return the findings that concern the next start of these groups' ranks on this host."""
+    if not any(spec.group in groups for spec in context.specs):
+        return []
+    found = run_concurrently(list_checks(Stage.RESTART), context, QUICK_TIMEOUT_S)
+    return apply_warn_only((f for f in found if not f.group or f.group in groups), context.host.cluster)
 
 
 def list_fault_checks() -> NamedChecks:

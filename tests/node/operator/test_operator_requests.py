@@ -34,6 +34,7 @@ from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.operator_requests import apply_request
+from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import LADDER_FILE, PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
@@ -47,6 +48,7 @@ from yrnode.policy.routing.backends import evaluate_backends
 from yrnode.policy.routing.ladder import Change
 from yrnode.process import json_file
 from yrnode.programs.known_secrets import KnownSecrets
+from yrnode.store.credentials import Credentials
 from yrnode.telemetry.events import EventLog
 
 ROOT = Requester("root", "root (uid 0, pid 71: yrnode)")
@@ -89,9 +91,13 @@ class RequestedNode:
         self.draining = Draining(RouterAccess(library, unused), self.groups)  # type: ignore[arg-type]
         self.draining.count_requests = AsyncMock(return_value=0)
         routes = SimpleNamespace(draining=self.draining)
-        supervisor = SimpleNamespace(node_state=self.node_state, groups=self.groups, routing=routes)
+        self.revisions = SimpleNamespace(library=library, validator=SimpleNamespace(create_context=lambda _: None))
+        supervisor = SimpleNamespace(
+            node_state=self.node_state, groups=self.groups, routing=routes, revisions=self.revisions
+        )
+        peers = PeerTraffic("n0", unused, Credentials())  # type: ignore[arg-type]
         identity = DaemonIdentity("n0", "lab", "1", 0.0)
-        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused, unused)
+        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused, peers)
 
     async def request(self, verb: str, target: str, dry_run: bool = False) -> dict[str, Any]:
         return await self.node.request_control(verb, target, ROOT, "", dry_run)

@@ -18,6 +18,7 @@ from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.limits import DAY_S
 from yrnode.model.npu import NodeNpus
+from yrnode.model.restart_check import RestartCheck, RestartQuery
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import NodeTraffic, sum_open_requests
@@ -25,7 +26,7 @@ from yrnode.model.traffic_check import RelayEvidence
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.notifications.notifier import Notifier
-from yrnode.node.operator import operator_requests
+from yrnode.node.operator import operator_requests, restart_check
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, ListKeysRequest, RevokeKeyRequest
@@ -36,7 +37,12 @@ from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.node.routing.relay_evidence import TrafficQuery, build_evidence
 from yrnode.policy.operator import verbs
-from yrnode.policy.operator.impact import list_groups_to_drain, validate_drained_stop, validate_request
+from yrnode.policy.operator.impact import (
+    list_groups_to_check,
+    list_groups_to_drain,
+    validate_drained_stop,
+    validate_request,
+)
 from yrnode.policy.routing.recent_requests import KEPT_S
 from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
@@ -122,11 +128,18 @@ class NodeHandle:
         return list_output_files(verbs.get_component(name, self.supervisor.node_state).spec)
 
     async def request_control(
-        self, request: str, target: str, requester: Requester, reason: str, dry_run: bool, drain_s: float = 0.0
+        self,
+        request: str,
+        target: str,
+        requester: Requester,
+        reason: str,
+        dry_run: bool,
+        drain_s: float = 0.0,
+        force: bool = False,
     ) -> ControlImpactJson:
         """Handle one of CONTROL_VERBS. It is accepted when this returns, but may not be carried out yet.
 
-        `drain_s`: how long a stop or restart waits for unfinished requests.
+        `drain_s`: how long a stop or restart waits for unfinished requests. `force`: a restart skips the host checks.
         """
         self._require_control()
         state = self.supervisor.node_state
@@ -135,10 +148,12 @@ class NodeHandle:
             raise UsageError(f"{request}: the drain timeout must be from 0 s to {MAX_DRAIN_TIMEOUT_S:g} s")
         if dry_run and verbs.VERBS[request].starts:
             await self.compare_own_file()
+        checks = await self._check_restart(target) if verbs.VERBS[request] is verbs.RESTART and not force else {}
         resolved = verbs.resolve_request(request, target, state.create_snapshot(0.0))
         if resolved.verb is verbs.STOP and drain_s:
             validate_drained_stop(resolved)
         impact = operator_requests.describe_impact(resolved, validate_request(resolved), not dry_run)
+        restart_check.reject_failing_start(target, checks)
         drained = list_groups_to_drain(resolved) if drain_s else []
         answer: ControlImpactJson = {
             **impact,
@@ -146,6 +161,8 @@ class NodeHandle:
             "drain_s": drain_s,
             "unfinished_requests": None,
         }
+        if gaps := restart_check.describe_gaps(checks):
+            answer["check_notes"] = gaps
         if dry_run:
             if resolved.verb is verbs.STOP:
                 answer["unfinished_requests"] = await self.supervisor.routing.draining.count_requests(
@@ -166,6 +183,25 @@ class NodeHandle:
         if resolved.pause_targets:
             answer["unconfirmed_nodes"] = await operator_requests.wait_until_accepted(state, resolved.pause_targets)
         return answer
+
+    async def _check_restart(self, target: str) -> dict[str, RestartCheck]:
+        """Return the host checks of each node on which the restart would stop serving ranks."""
+        state = self.supervisor.node_state
+        groups = list_groups_to_check(verbs.resolve_request(verbs.RESTART.name, target, state.create_snapshot(0.0)))
+        if not groups:
+            return {}
+        query = RestartQuery(tuple(groups))
+        others = sorted({node for nodes in groups.values() for node in nodes} - {state.node_name})
+        reading = self.peer_traffic.read_restart_checks(self.get_running_cluster(), others, state.absent_nodes, query)
+        own, checks = await asyncio.gather(self.report_restart_check(query), reading)
+        # A shutdown may have begun meanwhile.
+        self._require_control()
+        return {state.node_name: own, **checks}
+
+    async def report_restart_check(self, query: RestartQuery) -> RestartCheck:
+        """Check this host alone."""
+        create_context = self.supervisor.revisions.validator.create_context
+        return await restart_check.check_own_host(self.supervisor.node_state, query.groups, create_context)
 
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool

@@ -149,6 +149,15 @@ def list_groups_to_drain(request: ResolvedRequest) -> list[str]:
     return [name for name in impact.list_groups(snapshot) if may_serve(name, snapshot)]
 
 
+def list_groups_to_check(request: ResolvedRequest) -> dict[str, tuple[str, ...]]:
+    """Return the serving groups that a restart would stop, with their nodes. Any other group has nothing to lose."""
+    snapshot = request.snapshot
+    impact = compute_impact(request)
+    nodes = verbs.list_serving_groups(snapshot)
+    names = (*impact.list_groups(snapshot), *impact.coupled_groups)
+    return {name: nodes[name] for name in names if name in nodes and may_serve(name, snapshot)}
+
+
 def is_stopped_by_drill(component: ComponentView, node: NodeView) -> bool:
     """Whether a drill keeps etcd stopped. The drill starts it again, unless an operator makes another request."""
     request = component.stop_request

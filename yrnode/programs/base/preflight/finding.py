@@ -53,6 +53,8 @@ class Finding:
     """It states that all is well, so it is left out if a program reports a problem under the same name."""
     component: str = ""
     """The component that cannot start, if the others may run without it."""
+    group: str = ""
+    """The only group that it concerns."""
     may_fail_start: bool = False
     """It does not keep yrnode from trying a start, but may explain why one has failed."""
     advises_against_cache: bool = False
@@ -195,6 +197,8 @@ class Stage(Enum):
     """Runs a program. At a start that adopts no components, and for a new revision."""
     REVISION = auto()
     """Runs a program. For a new revision, and in `yrnode check`."""
+    RESTART = auto()
+    """What ranks need to start, and can lose while they serve. Before an operator restarts them."""
     FULL = auto()
     """Only in `yrnode check`."""
     WATCH = auto()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from yrnode.config.layout import list_node_servers
-from yrnode.programs.base.preflight import directories, network
+from yrnode.programs.base.preflight import directories, network, programs
 from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
 from yrnode.programs.base.preflight.parallel import QUICK_TIMEOUT_S, run_concurrently
 from yrnode.programs.base.spec.host import Host
@@ -70,6 +70,12 @@ def list_checks(stage: Stage) -> Checks:
             from yrnode.programs.vllm.preflight import handoff_hook
 
             return {"NPUs": npus.check_npus, handoff_hook.NAME: handoff_hook.check_handoff_hook}
+        case Stage.RESTART:
+            return {
+                programs.NAME: lambda context: programs.check_programs(list_executables(context.host)),
+                "models": model_files.check_model_access,
+                "model files": model_files.check_model_files,
+            }
         case Stage.FULL:
             return {
                 "NPU links": npus.check_npu_links,

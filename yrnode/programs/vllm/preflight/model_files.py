@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +48,8 @@ def check_model_access(context: PreflightContext) -> list[Finding]:
     for name, group in list_node_groups(context.host.cluster, context.host.node).items():
         if group.model.startswith("/") and (problem := evaluate_model_access(Path(group.model))):
             message = f"groups.{name}.model: {group.model}: {problem}"
-            found.append(Finding.start_blocker("models", message, "", "correct the path or its permissions"))
+            blocker = Finding.start_blocker("models", message, "", "correct the path or its permissions")
+            found.append(replace(blocker, group=name))
     return found or [Finding.ok("models", "can be read")]
 
 
@@ -68,7 +70,7 @@ def check_model_files(context: PreflightContext) -> list[Finding]:
     for name, group in list_node_groups(context.host.cluster, node).items():
         path = Path(group.model)
         if path.is_dir() and path.is_absolute():
-            found += evaluate_model_files(name, group, node, path)
+            found += (replace(finding, group=name) for finding in evaluate_model_files(name, group, node, path))
         else:
             found.append(Finding.not_applicable(f"model of {name}", f"{group.model} is not a local directory"))
     return found
