@@ -84,7 +84,7 @@ def test_an_empty_key_is_refused_until_its_file_is_there(tmp_path):
 
 
 def test_a_new_model_is_open_only_on_purpose():
-    both = routed_file({"a": {"args": {"api-key": [KEY, "other"]}}, "b": {"model": "b"}}, RELAY)
+    both = routed_file({"a": {"args": {"api-key": [KEY, "other"]}}, "b": {"args": {"served-model-name": "b"}}}, RELAY)
     second = both["groups"]["b"]
     with running(both.changed({"groups": {"a": both["groups"]["a"]}})) as node:
         assert request(url(node, RANK), "other") == 200

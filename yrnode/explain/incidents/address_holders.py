@@ -52,7 +52,7 @@ def _find_fault(snapshot: Snapshot) -> Cause | None:
 
 
 def _group_holders(snapshot: Snapshot) -> dict[str, list[str]]:
-    """Return the holders by address, because the old and the new one have a holder each while a rollout changes it."""
+    """Return the holders by address. While a rollout changes it, the old and the new one have a holder each."""
     pairs = []
     for node, found in sorted(snapshot.cluster.nodes.items()):
         is_holder = snapshot.holds_router_address if node == snapshot.node_name else found.health.holds_router_address

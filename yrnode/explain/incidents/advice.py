@@ -427,8 +427,8 @@ ADVICE = {
         condition="a [host check](checks.md#before-a-start) that the node repeats every minute finds a change: a "
         "certificate expires within 30 days, or a program is missing. It also appears when the model files, an NPU, "
         "an NPU link or clock synchronization passed before and now fail. This includes an NPU that disappears from "
-        "`npu-smi`, and two consecutive failures of `npu-smi`. An NPU with the health `Alarm` or `Critical` is reported "
-        "with its error code, even if it never passed. That restarts nothing",
+        "`npu-smi`, and two consecutive failures of `npu-smi`. An NPU with the health `Alarm` or `Critical` is "
+        "reported with its error code, even if it never passed. That restarts nothing",
     ),
     Reason.DEGRADED: _watch(
         "功能受损",

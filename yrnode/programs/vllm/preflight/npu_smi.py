@@ -10,9 +10,9 @@ Each chip has two rows:
 The first row has the number of the card, the second one those of the chip and of the device. Cards with one chip have
 no device number, because it is that of the card. An A5 has no chip number either.
 
-These device numbers are physical, like those in /dev and of `hccn_tool`. CANN and the cluster file use logical numbers,
-which count the accessible NPUs from 0. They differ in a container with some of the NPUs, and on a host that has booted
-without one. Only the table of an A5 has logical numbers.
+These device numbers are physical, like those in /dev and of `hccn_tool`. CANN and the cluster file use logical
+numbers, which count the accessible NPUs from 0. They differ in a container with some of the NPUs, and on a host that
+has booted without one. Only the table of an A5 has logical numbers.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class NpuDevice:
 def parse_npu_info(text: str, device_files: Sequence[int] = ()) -> dict[int, NpuDevice]:
     """Return the devices by logical number. Unknown lines are ignored.
 
-    `device_files`: the numbers of the NPUs in /dev, ascending. If they do not fit the table, its own numbers are used.
+    `device_files`: the numbers of the NPUs in /dev, ascending. If they do not fit the table, its numbers are used.
     """
     lines = (line.strip() for line in text.splitlines())
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("|")]
