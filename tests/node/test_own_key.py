@@ -83,15 +83,19 @@ def test_an_empty_key_is_refused_until_its_file_is_there(tmp_path):
         assert (request(node.router, KEY), request(node.router, "the-second-key")) == (401, 200)
 
 
-def test_a_new_model_is_open_only_on_purpose():
-    both = routed_file({"a": {"args": {"api-key": [KEY, "other"]}}, "b": {"args": {"served-model-name": "b"}}}, RELAY)
+def test_a_new_model_is_open_only_on_purpose(tmp_path):
+    # A revision may hold no key while etcd has no certificates.
+    (config := tmp_path / "vllm.yaml").write_text(f"api-key: [{KEY}, other]\n")
+    first = {"args": {"served-model-name": "demo", "config": str(config)}}
+    both = routed_file({"a": first, "b": {"args": {"served-model-name": "b"}}}, RELAY)
     second = both["groups"]["b"]
     with running(both.changed({"groups": {"a": both["groups"]["a"]}})) as node:
         assert request(url(node, RANK), "other") == 200
         node.wait("the check", lambda: check(node, "keys", RANK)[0] == "ok")
         changes = {"groups.b": second, "router.groups": ["a", "b"]}
         assert "b has no API key, although a has one" in apply_changes(node, changes, "--rollout", code=1)
-        assert "rank/b/0" not in node.pids()
+        assert "waits for revision 2 (b has no API key" in node.component("rank/b/0")["reason"]
+        assert node.pids()["rank/b/0"] is None
         assert request(node.router, model="b") == 401
         apply_changes(node, {"groups.b.unset": ["VLLM_API_KEY"]}, "--rollout")
         node.wait_members(a="in", b="in")

@@ -491,13 +491,13 @@ ADVICE = {
         "with another model or other settings",
     ),
     Reason.UNPROTECTED: _act(
-        "缺少错误响应防护",
-        "restart one replica at a time, because responses can be wrong until then; nothing restarts for this",
-        "需要处理：请逐个副本重启，否则响应可能出错；yrnode 不会因此重启任何组件。",
+        "缺少防护",
+        "restart one replica at a time, or responses can be wrong or unprotected; nothing restarts for this",
+        "需要处理：请逐个副本重启，否则响应可能出错或服务缺少保护；yrnode 不会因此重启任何组件。",
         RunbookSection("A group lacks a protection", "组缺少防护"),
         _RESTART,
         condition="a running rank [lacks a protection](../runbook.md#a-group-lacks-a-protection) against wrong "
-        "responses, as after an upgrade of yrnode",
+        "responses, as after an upgrade of yrnode, or does not enforce its API keys",
     ),
     Reason.SHARED_CACHE: _act(
         "API 密钥共用前缀缓存",

@@ -1,4 +1,4 @@
-"""Report the groups whose running ranks lack a protection against wrong responses."""
+"""Report the groups whose running ranks lack a protection against wrong responses, or against strangers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,16 @@ from yrnode.policy.revisions.key_collisions import describe_key_collisions, find
 
 
 def detect_unprotected_groups(snapshot: Snapshot) -> dict[str, Cause]:
-    """Return one problem for each group, because its ranks have started together and with the same settings."""
+    """Return each problem once for a group, because its ranks have started together with the same settings."""
     found: dict[str, Cause] = {}
     for rank in snapshot.components.values():
-        if rank.state in PAST_STARTUP and rank.missing_protections:
+        if rank.state not in PAST_STARTUP:
+            continue
+        if rank.missing_protections:
             found.setdefault(rank.restart_unit, _explain_missing(rank, rank.missing_protections, snapshot))
+        if (keys := rank.checks.get("keys")) and keys.failing:
+            cause = Cause(Reason.UNPROTECTED, "does not enforce its API keys", keys.last_result.detail, rank.name)
+            found.setdefault(f"keys of {rank.restart_unit}", cause)
     return found
 
 
