@@ -15,7 +15,7 @@ from yrnode.policy.published_health import build_health
 from yrnode.policy.routing.avoidance import MIN_HOLD_S
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
 from yrnode.policy.routing.rejecting_replicas import MIN_PROOF, MIN_SUCCESSES, QUIET_S
-from yrnode.policy.routing.rejections import ADAPTERS, RANK_ERROR
+from yrnode.policy.routing.rejections import ADAPTERS, RANK_ERROR, UNACKNOWLEDGED
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.protocol.error_kinds import ABORTED
 from yrnode.relay.protocol.request_record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
@@ -130,7 +130,7 @@ async def test_an_error_that_hits_all_replicas_by_chance_blames_none(monkeypatch
     [
         (1, "", GREEN, 1, [BLUE]),
         pytest.param(0, "", GREEN, 1, [], id="one hiccup"),
-        pytest.param(1, ABORTED, GREEN, 1, [], id="failed loads"),
+        pytest.param(1, ABORTED, GREEN, 1, [BLUE], id="an engine aborts them"),
         pytest.param(1, "", BLUE, 1, [], id="its own retries succeed"),
         pytest.param(1, "", GREEN, 0, [], id="its node reports that it does not answer"),
     ],
@@ -143,6 +143,16 @@ async def test_server_errors_that_a_sibling_does_not_have(monkeypatch, pause_s, 
     replicas.now += 1
     replicas.add([replicas.create_attempt(BLUE)], successes)
     assert await replicas.observe() == (avoided, [])
+
+
+async def test_a_path_that_drops_requests_is_named_whatever_the_settings_and_the_node_show(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch, SHORT)
+    for _ in range(MIN_PROOF):
+        replicas.add([replicas.create_attempt(BLUE, UNACKNOWLEDGED, 0), replicas.create_attempt(GREEN)], 1)
+        replicas.now += 1
+    assert await replicas.observe() == ([BLUE], [])
+    [problem] = replicas.state.problems["requests"].values()
+    assert "check the network and its MTU" in str(problem.cause)
 
 
 async def test_a_rollout_that_lowers_a_limit_blames_none(monkeypatch):

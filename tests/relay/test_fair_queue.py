@@ -142,6 +142,8 @@ async def test_the_client_with_the_fewest_running_is_next_and_each_keeps_its_ord
 
 async def test_a_place_reaches_the_client_in_whichever_process_it_waits():
     async with held_ranks(processes=4) as ranks:
+        # With spare seats, only the order of the turns keeps the flood back.
+        await ranks.relay.publish(backends=[rank | {"capacity": 8} for rank in ranks.describe("blue")])
         for number in range(40):
             ranks.send(FLOOD, f"flood {number}")
             await ranks.wait_for(arrivals=min(number + 1, MAX_LOAD), kept=max(0, number + 1 - MAX_LOAD))
@@ -193,9 +195,10 @@ async def test_a_request_that_its_client_cancels_leaves_the_queue():
         await ranks.wait_for(arrivals=2, kept=2)
         ranks.requests.pop("cancelled").cancel()
         await ranks.wait_for(arrivals=2, kept=1)
-        ranks.requests.pop(ranks.arrivals[0]).cancel()
+        for name in list(ranks.arrivals):
+            ranks.requests.pop(name).cancel()
         await ranks.wait_for(arrivals=3, kept=0)
-        assert await ranks.finish_all() == {200: 2}
+        assert await ranks.finish_all() == {200: 1}
         assert "cancelled" not in ranks.arrivals
 
 
@@ -335,7 +338,7 @@ async def test_a_rank_that_stands_still_gets_a_few_more_requests(monkeypatch):
     balancer = Balancer(settings)
     balancer.update(create_state() | {"backends": [describe_rank("http://rank", "blue")], "models": {"blue": ["m"]}})
     queue = FairQueue(settings, balancer)
-    trace = SimpleNamespace(record=SimpleNamespace(client=FLOOD))
+    trace = SimpleNamespace(record=SimpleNamespace(client=FLOOD), is_routine=False)
     client = SimpleNamespace(demand=Demand("POST", TEXT), access=Access(), trace=trace)
 
     async def get_stuck():

@@ -1,8 +1,9 @@
-"""The peer API, with which commands and daemons on other nodes reach this one. It changes nothing.
+"""The peer API, with which commands and daemons on other nodes reach this one. It changes no component.
 
 GET  /logs?name=&lines=&follow=&probes=     the output of `yrnode logs`, as JSON lines
 GET  /logs/period?…&since=&until=           the same for a period, in seconds since the epoch
-GET  /requests?query=                       the result of `yrnode requests` for its access log, as one JSON line
+GET  /requests?query=                       the result of `yrnode requests` for its relay, as one JSON line
+POST /requests/cancel?query=                the same with `--cancel`
 GET  /collect?log_bytes=                    the files of `yrnode collect`, as JSON lines
 GET  /status, /cache?window=                as on the node's own port
 GET  /npus                                  its `NodeNpus`
@@ -85,6 +86,7 @@ class PeerRoutes:
         # A route of its own, because 0.6.0 would ignore the period and send other lines.
         app.router.add_get("/logs/period", self._get_logs, allow_head=False)
         app.router.add_get("/requests", self._search_requests, allow_head=False)
+        app.router.add_post("/requests/cancel", self._search_requests)
         app.router.add_get("/collect", self._get_files, allow_head=False)
         for path in ("/status", "/cache"):
             app.router.add_get(path, READ_ROUTES[f"GET {path}"].handler)
@@ -127,7 +129,8 @@ class PeerRoutes:
         query = request.query.get("query", "")
         if not query.isprintable():
             raise UsageError("the query has control characters")
-        command = build_yrnode_command("requests", f"--query={query}", *self._options)
+        flags = ["--cancel"] if request.method == "POST" else []
+        command = build_yrnode_command("requests", f"--query={query}", *flags, *self._options)
         return await self._searches.send_output(request, command)
 
     async def _get_files(self, request: web.Request) -> web.StreamResponse:

@@ -143,7 +143,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
     notes += impact["cache_notes"]
     notes += impact["revision_notes"]
-    notes += impact.get("check_notes", [])
+    notes += impact.get("check_notes", [])  # Delete the default in 0.8.0
     notes += impact["obstacles"]
     return [*lines, *(f"  {note}" for note in notes)]
 

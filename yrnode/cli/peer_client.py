@@ -75,10 +75,10 @@ class PeerClient:
         with self._request(node, "GET", url, timeout_s) as response:
             return json.loads(read_response(response))
 
-    def stream(self, node: str, path: str, **query: str | int) -> Iterator[dict[str, Any]]:
+    def stream(self, node: str, path: str, method: str = "GET", /, **query: str | int) -> Iterator[dict[str, Any]]:
         """Yield the JSON objects that a command prints on the node."""
         url = f"{path}?{urlencode(query, errors='replace')}"
-        with self._request(node, "GET", url, SILENCE_TIMEOUT_S) as response:
+        with self._request(node, method, url, SILENCE_TIMEOUT_S) as response:
             for entry in map(json.loads, filter(None, _read_lines(response))):
                 if "error" in entry:
                     raise PeerError(node, entry["error"])

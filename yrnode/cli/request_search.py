@@ -42,7 +42,7 @@ class RequestQuery:
     """Which requests to find in an access log.
 
     `since` and `until` limit their arrival, in seconds since the epoch. `limit` is the length of each list in the
-    result.
+    result. `only_open`: the log is not read.
     """
 
     limit: int
@@ -51,6 +51,7 @@ class RequestQuery:
     since: float = 0.0
     until: float = math.inf
     key: str = ""
+    only_open: bool = False
 
     def matches(self, request: LoggedRequest) -> bool:
         if not self.since <= request.time <= self.until or self.client not in ("", request.address):
@@ -82,11 +83,17 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     return builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
 
 
-def join_summaries(summaries: Iterable[RequestSummary], limit: int) -> RequestSummary:
+def summarize_open(requests: Sequence[LoggedRequest]) -> RequestSummary:
+    """Return a summary that is not trimmed yet, for `join_summaries`."""
+    clients = [ClientUsage(each.address, each.key, 0, 0, each.duration_s, each.key_name, 1) for each in requests]
+    return RequestSummary(open_count=len(requests), open=list(requests), clients=clients)
+
+
+def join_summaries(summaries: Iterable[RequestSummary], limit: int, min_clients: int = 0) -> RequestSummary:
     builder = _SummaryBuilder(limit)
     for summary in summaries:
         builder.add_summary(summary)
-    return builder.build(max_clients=limit)
+    return builder.build(max_clients=max(limit, min_clients))
 
 
 def _name_key(request: LoggedRequest | ClientUsage) -> str:
@@ -188,10 +195,13 @@ class _SummaryBuilder:
         summary = self._summary
         summary.count += other.count
         summary.failed_count += other.failed_count
+        summary.open_count += other.open_count
+        summary.open += other.open
         summary.latest += other.latest
         summary.slowest += other.slowest
         summary.failed += other.failed
         summary.missing_nodes |= other.missing_nodes
+        summary.unread_relays |= other.unread_relays
         summary.gaps += other.gaps
         for usage in other.clients:
             self._add_usage(usage)
@@ -200,7 +210,7 @@ class _SummaryBuilder:
 
     def build(self, max_clients: int) -> RequestSummary:
         self._trim_lists()
-        self._summary.clients = heapq.nlargest(max_clients, self._clients.values(), key=lambda each: each.requests)
+        self._summary.clients = heapq.nlargest(max_clients, self._clients.values(), key=lambda each: each.duration_s)
         self._summary.keys = sorted(self._keys.values(), key=_rank_usage)
         return self._summary
 
@@ -208,6 +218,7 @@ class _SummaryBuilder:
         known = self._clients.setdefault((usage.address, _name_key(usage)), usage)
         if known is not usage:
             known.requests += usage.requests
+            known.open_requests += usage.open_requests
             known.failed += usage.failed
             known.duration_s += usage.duration_s
 
@@ -223,6 +234,7 @@ class _SummaryBuilder:
 
     def _trim_lists(self) -> None:
         summary = self._summary
+        summary.open = heapq.nsmallest(self._limit, summary.open, key=lambda each: each.time)
         summary.latest = heapq.nlargest(self._limit, summary.latest, key=lambda each: each.time)
         summary.slowest = heapq.nlargest(self._limit, summary.slowest, key=lambda each: each.duration_s)
         summary.failed = heapq.nlargest(self._limit, summary.failed, key=_rank_failure)

@@ -8,29 +8,46 @@ from collections.abc import Sequence
 from yrnode.cli.table import format_bytes, format_latency, format_table
 from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
-from yrnode.relay.protocol.request_record import name_client
+from yrnode.relay.protocol.request_record import OPEN, QUEUED, WAITING, name_client
 from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
 
 REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration", "id")
-ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events")
-CLIENT_TITLES = ("client", "requests", "failed", "total duration")
+ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events", "load")
+OPEN_TITLES = ("time", "client", "stage", "rank", "age", "tokens", "id")
+CLIENT_TITLES = ("client", "requests", "failed", "open", "total duration")
 KEY_TITLES = ("key", "requests", *TOKEN_KINDS)
 
 
 def format_overview(summary: RequestSummary, since: float, limit: int) -> list[str]:
     lines = [f"requests since {_format_moment(since)}: {summary.count}, failed: {summary.failed_count}"]
-    tables = (
+    if summary.open_count:
+        lines[0] += f", still open: {summary.open_count}"
+    lines += _format_tables(
+        ("Open", OPEN_TITLES, list(map(_format_open_row, summary.open))),
         ("Failed", REQUEST_TITLES, list(map(_format_request_row, summary.failed))),
         ("Slowest", REQUEST_TITLES, list(map(_format_request_row, summary.slowest))),
         ("Busiest clients", CLIENT_TITLES, list(map(_format_client_row, summary.clients))),
         ("Tokens by key", KEY_TITLES, list(map(_format_key_row, summary.keys[:limit]))),
     )
-    for heading, titles, rows in tables:
-        if rows:
-            lines += ["", f"{heading}:", *format_table(titles, rows)]
     if len(summary.keys) > limit:
         lines.append(f"{len(summary.keys)} keys have used tokens; -n shows more of them")
     return lines
+
+
+def format_open(summary: RequestSummary, *, were_cancelled: bool) -> list[str]:
+    lines = [f"{'cancelled' if were_cancelled else 'open'} requests: {summary.open_count}"]
+    if summary.open:
+        lines += ["", *format_table(OPEN_TITLES, list(map(_format_open_row, summary.open)))]
+    if summary.open_count > len(summary.open) and not were_cancelled:
+        lines.append("these are the oldest; -n shows more of them")
+    clients = [(_name_client(each), each.open_requests, _format_time(each.duration_s)) for each in summary.clients]
+    return lines + _format_tables(("By client", ("client", "requests", "total age"), clients))
+
+
+def _format_tables(*tables: tuple[str, Sequence[str], Sequence[Sequence[object]]]) -> list[str]:
+    """Format each table that has rows, below its heading."""
+    parts = (["", f"{heading}:", *format_table(titles, rows)] for heading, titles, rows in tables if rows)
+    return [line for part in parts for line in part]
 
 
 def describe_gap(gap: LogGap) -> str:
@@ -40,9 +57,9 @@ def describe_gap(gap: LogGap) -> str:
 
 def format_matches(summary: RequestSummary) -> list[str]:
     """Describe each request. There are several if a client has used an ID again, or if it is that of a trace."""
-    texts = ["\n".join(_describe_request(request)) for request in summary.latest]
-    if summary.count > len(texts):
-        texts.append(f"{summary.count} requests have this ID; -n shows more of them")
+    texts = ["\n".join(_describe_request(request)) for request in (*summary.open, *summary.latest)]
+    if (count := summary.open_count + summary.count) > len(texts):
+        texts.append(f"{count} requests have this ID; -n shows more of them")
     return ["\n\n".join(texts)]
 
 
@@ -56,6 +73,7 @@ def _describe_request(request: LoggedRequest) -> list[str]:
         "result": _describe_result(request),
         "last failure": request.last_failure,
         "wait": _format_time(request.wait_s),
+        "no free seat": request.wait_cause,
         "TTFT": _format_time(request.ttft_s),
         "duration": _format_time(request.duration_s),
         "tokens": _describe_tokens(request),
@@ -74,14 +92,22 @@ def _format_request_row(request: LoggedRequest) -> Sequence[object]:
     return _format_moment(request.time), _name_client(request), _describe_result(request), rank, *times, request.id
 
 
+def _format_open_row(request: LoggedRequest) -> Sequence[object]:
+    rank = "" if request.stage in (QUEUED, WAITING) else _name_ranks(request.attempts[-1])
+    tokens = "" if request.completion_tokens is None else request.completion_tokens
+    age = _format_time(request.duration_s)
+    return _format_moment(request.time), _name_client(request), request.stage, rank, age, tokens, request.id
+
+
 def _format_attempt_row(number: int, attempt: LoggedAttempt) -> Sequence[object]:
     result = f"{attempt.status or ''} {attempt.outcome}".strip()
     times = map(_format_time, (attempt.began_s, attempt.ttft_s, attempt.duration_s))
-    return number, _name_ranks(attempt), attempt.revision.partition("-")[0], result, *times, attempt.events
+    load = f"{attempt.load} of {attempt.capacity}" if attempt.capacity else ""
+    return number, _name_ranks(attempt), attempt.revision.partition("-")[0], result, *times, attempt.events, load
 
 
 def _format_client_row(usage: ClientUsage) -> Sequence[object]:
-    return _name_client(usage), usage.requests, usage.failed, _format_time(usage.duration_s)
+    return _name_client(usage), usage.requests, usage.failed, usage.open_requests, _format_time(usage.duration_s)
 
 
 def _name_client(source: LoggedRequest | ClientUsage) -> str:
@@ -110,6 +136,8 @@ def _describe_tokens(request: LoggedRequest) -> str:
 
 
 def _describe_result(request: LoggedRequest) -> str:
+    if request.outcome == OPEN:
+        return f"still open, {request.stage}"
     return f"{request.status or ''} {request.code or request.outcome}".strip()
 
 

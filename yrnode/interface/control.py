@@ -42,7 +42,7 @@ class ControlImpactJson(ImpactJson):
     unfinished_requests: Annotated[
         int | None, Doc("the number of in-flight requests; null if unknown. Only the dry run of a stop counts them")
     ]
-    check_notes: NotRequired[Annotated[list[str], Doc("where and why the host checks of a restart were incomplete")]]
+    check_notes: Annotated[list[str], Doc("where and why the host checks of a restart were incomplete")]
 
 
 class DrainImpactJson(ImpactJson):

@@ -1,4 +1,4 @@
-"""The result of a search in the access logs. `interface/requests.py` has the meanings of the fields."""
+"""The result of a search for requests. `interface/requests.py` has the meanings of the fields."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ class LoggedAttempt:
     ttft_s: float | None
     duration_s: float
     events: int
+    load: int = 0
+    capacity: int = 0
 
 
 @dataclass
 class LoggedRequest:
-    """A line of the access log. The file has further keys, which may change, and lacks `node`."""
+    """A line of the access log, or an open request. A line has further keys, but neither `node` nor `stage`."""
 
     id: str
     time: float
@@ -47,6 +49,8 @@ class LoggedRequest:
     attempts: list[LoggedAttempt]
     key_name: str = ""
     cached_tokens: int | None = None
+    wait_cause: str = ""
+    stage: str = ""
     node: str = ""
 
 
@@ -60,6 +64,7 @@ class ClientUsage:
     failed: int
     duration_s: float
     key_name: str = ""
+    open_requests: int = 0
 
 
 @dataclass
@@ -90,6 +95,8 @@ class RequestSummary:
 
     count: int = 0
     failed_count: int = 0
+    open_count: int = 0
+    open: list[LoggedRequest] = field(default_factory=list)
     latest: list[LoggedRequest] = field(default_factory=list)
     failed: list[LoggedRequest] = field(default_factory=list)
     slowest: list[LoggedRequest] = field(default_factory=list)
@@ -97,3 +104,4 @@ class RequestSummary:
     keys: list[KeyUsage] = field(default_factory=list)
     gaps: list[LogGap] = field(default_factory=list)
     missing_nodes: dict[str, str] = field(default_factory=dict)
+    unread_relays: dict[str, str] = field(default_factory=dict)

@@ -41,6 +41,7 @@ from yrnode.relay.response_tokens import remove_counts_field
 from yrnode.relay.silence_watch import CHECK_PERIOD_S, SilenceWatch
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
+from yrnode.relay.unacknowledged import UnacknowledgedError
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
 MAX_HELD_BYTES = 16 << 20
@@ -204,6 +205,9 @@ class RelayAttempt:
                 return await self._read_answer(response)
         except InvalidRequestError as e:
             return self._record_rejection(upstream, e.create_response(self._client.request.path), e.code)
+        except UnacknowledgedError:
+            upstream.record_failed_stage()
+            return AttemptOutcome.UNACKNOWLEDGED
         except CONNECT_ERRORS:
             return AttemptOutcome.UNAVAILABLE
         except TRANSFER_ERRORS:

@@ -7,6 +7,8 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.relay.unacknowledged import CHECK_PERIOD_S, abort_unacknowledged
+
 CONNECT_TIMEOUT_S = 5.0
 """How long the relay waits for a connection. A dead machine does not refuse one, but stays silent."""
 TIMEOUT_STEPS = 20
@@ -18,6 +20,11 @@ class LagTolerantConnector(aiohttp.TCPConnector):
 
     With aiohttp's own timeout, a busy relay would find all healthy ranks unavailable.
     """
+
+    def watch_acknowledgements(self) -> None:
+        """From now on, end each request whose bytes are not acknowledged. One timer serves all connections."""
+        asyncio.get_running_loop().call_later(CHECK_PERIOD_S, self.watch_acknowledgements)
+        abort_unacknowledged(self._acquired)
 
     async def _create_connection(self, *args: Any, **options: Any) -> Any:
         connecting = asyncio.create_task(super()._create_connection(*args, **options))

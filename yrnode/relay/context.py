@@ -33,7 +33,7 @@ from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_log import RequestLog
 from yrnode.relay.request_trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
-from yrnode.relay.running_requests import describe_running
+from yrnode.relay.running_requests import CancelRequest, describe_running
 from yrnode.relay.state_updates import StateUpdates
 
 MAX_BLOCKED_REQUESTS = 16
@@ -66,7 +66,7 @@ class RelayContext:
     latencies: LatencyTotals = field(default_factory=LatencyTotals)
     usage: UsageTotals = field(default_factory=UsageTotals)
     sampler: RecordSampler = field(default_factory=RecordSampler)
-    running: set[RequestTrace] = field(default_factory=set)
+    running: dict[RequestTrace, CancelRequest] = field(default_factory=dict)
     """The inference requests whose records have not ended."""
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     keep_alive: KeepAlive = field(init=False)
@@ -122,7 +122,7 @@ class RelayContext:
     def finish_record(self, request: web.Request) -> None:
         """Complete the record of an ended request, and add it to the logs, the counters and the daemon's sample."""
         trace = get_trace(request)
-        self.running.discard(trace)
+        self.running.pop(trace, None)
         record = trace.finish(has_stages=self.balancer.table.has_stages)
         self.log.add(record, is_routine=trace.is_routine)
         if is_test_request(request):
@@ -161,6 +161,7 @@ class RelayContext:
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "busiest_clients": self.queue.list_busiest_clients(),
+            "longest_waits": self.queue.list_longest_waits(),
             "dropped_lines": self.log.report_drops(),
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
             "samples": self.sampler.take_samples(),

@@ -62,11 +62,13 @@ class RelayDelivery:
         Its removal is not blamed on the next attempt.
         """
         self._kept_target: Target | None = None
+        self._task = asyncio.current_task()
+        self._is_cancelled = False
 
     async def run(self) -> web.StreamResponse:
         client = self._client
         self._context.budget.record_request()
-        self._context.running.add(client.trace)
+        self._context.running[client.trace] = self._cancel
         with self._context.keep_alive.watch(client, self._context.settings.hold_headers):
             try:
                 self._context.refuse_if_blocked(client)
@@ -76,9 +78,31 @@ class RelayDelivery:
             except RelayError as e:
                 self._record_end(e.status, e.code, is_lost=client.writes > 0 or e.status in (502, 504))
                 return await client.end_with(e.create_response(client.request.path))
+            except asyncio.CancelledError:
+                if not self._is_cancelled:
+                    raise
+                return await self._end_cancelled()
             finally:
                 self._leave_queues()
                 self._comparison.release_place()
+
+    def _cancel(self) -> bool:
+        record = self._client.trace.record
+        if self._task is None or self._client.is_complete or record.outcome != CANCELLED or record.code:
+            return False
+        self._is_cancelled = True
+        return self._task.cancel()
+
+    async def _end_cancelled(self) -> web.StreamResponse:
+        client = self._client
+        error = RelayError(
+            422, "request_cancelled", f"an operator cancelled request {client.short_id}", is_final=True
+        )
+        client.trace.record_end(CANCELLED, error.status, error.code)
+        self._leave_queues()
+        # The attempt's task ends first, or its fast path could forward an event after the error.
+        await asyncio.sleep(0)
+        return await client.end_with(error.create_response(client.request.path))
 
     async def _repeat_attempts(self) -> web.StreamResponse:
         trace = self._client.trace

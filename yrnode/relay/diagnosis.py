@@ -34,7 +34,12 @@ An engine may be slow to exit, and the logs of all ranks of its group are compar
 """
 STATE_SPREAD_S = 1.0
 """The time within which a cluster state that one process of the relay has received reaches all others."""
-_NOT_TAKEN = (AttemptOutcome.UNAVAILABLE, AttemptOutcome.BUSY, AttemptOutcome.REPLAY_REJECTED)
+_NOT_TAKEN = (
+    AttemptOutcome.UNAVAILABLE,
+    AttemptOutcome.UNACKNOWLEDGED,
+    AttemptOutcome.BUSY,
+    AttemptOutcome.REPLAY_REJECTED,
+)
 _SILENT = (AttemptOutcome.IDLE_TIMEOUT, AttemptOutcome.UNDELIVERED)
 
 

@@ -66,6 +66,7 @@ class AttemptFailure:
 
 _EVIDENT_CAUSES = {
     AttemptOutcome.UNAVAILABLE: FailureCause.OUTAGE,
+    AttemptOutcome.UNACKNOWLEDGED: FailureCause.OUTAGE,
     AttemptOutcome.BUSY: FailureCause.OVERLOAD,
     AttemptOutcome.PREEMPTED: FailureCause.OVERLOAD,
     AttemptOutcome.HANDOFF_EXPIRED: FailureCause.INTERRUPTION,

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.demand import Demand
-from yrnode.relay.protocol.messages import RelayClusterState, RelaySettings
+from yrnode.relay.protocol.messages import QueueWait, RelayClusterState, RelaySettings
+from yrnode.relay.protocol.request_record import QUEUED
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.routes import read_ranks, select_groups
+from yrnode.relay.seat_shares import SeatShares, has_free_seat
 from yrnode.relay.shared_turns import ClientTurn, SharedTurns
 from yrnode.relay.waiting_line import QueuedRequest, WaitingLine
 
@@ -46,6 +48,7 @@ class FairQueue:
         self._max_wait_s = settings.max_wait
         self._balancer = balancer
         self._shared = SharedTurns(settings.processes)
+        self._shares = SeatShares(self._shared)
         self._lines: dict[tuple[str, ...], WaitingLine] = {}
         self._published: dict[str, ClientTurn] = {}
         self._open_requests: Counter[str] = Counter()
@@ -72,21 +75,31 @@ class FairQueue:
         self._open_requests[request.client] += 1
         try:
             ranks = self._list_limited_ranks(request.groups) if client.demand.may_reach_engine else ()
-            is_full = bool(ranks) and not self._select_free(ranks)
-            if is_full:
-                client.demand = replace(client.demand, found_ranks_full=True)
-            # A free place may be due to a request that already waits.
-            if is_full or (ranks and self._has_waiting):
+            if ranks and self._must_wait(request, client, self._balancer.loads.read(ranks)):
+                client.trace.stage = QUEUED
                 await self._keep(request)
             else:
                 self._count_running(request)
             yield
         finally:
             if request.is_running:
-                self._shared.add_running(request.account, -request.load)
+                self._shares.add_running(request, -request.load)
             self._open_requests[request.client] -= 1
             if not self._open_requests[request.client]:
                 del self._open_requests[request.client]
+
+    def _must_wait(self, request: QueuedRequest, client: RelayClient, loads: Mapping[Target, int]) -> bool:
+        """Return whether a new request is queued. Record how it has found the ranks."""
+        if not client.trace.is_routine:
+            self._shares.record_arrival(request)
+        is_full = not self._select_free(loads)
+        if is_full:
+            client.demand = replace(client.demand, found_ranks_full=True)
+        is_reserved = self._shares.is_seat_reserved(request, loads)
+        if is_reserved or not has_free_seat(loads):
+            client.trace.record.wait_cause = self._shares.describe_crowding(request.groups, loads)
+        # A free place may be due to a request that already waits.
+        return is_full or is_reserved or self._has_waiting
 
     @contextmanager
     def watch_attempt(self, target: Target | None) -> Iterator[None]:
@@ -125,6 +138,15 @@ class FairQueue:
     def list_busiest_clients(self) -> dict[str, int]:
         """Return the clients with the most open requests, but only while any process has queued requests."""
         return dict(self._open_requests.most_common(REPORTED_CLIENTS)) if self._has_waiting else {}
+
+    def list_longest_waits(self) -> list[QueueWait]:
+        """List how long the oldest queued request of each line has waited."""
+        waits = []
+        for groups, line in self._lines.items():
+            loads = self._balancer.loads.read(self._list_limited_ranks(groups))
+            holder = self._shares.find_main_holder(groups, loads)
+            waits.append(QueueWait(groups=list(groups), waited_s=line.measure_longest_wait_s(), holder=holder))
+        return waits
 
     @property
     def _has_waiting(self) -> bool:
@@ -169,7 +191,7 @@ class FairQueue:
 
     def _count_running(self, request: QueuedRequest) -> None:
         request.is_running = True
-        self._shared.add_running(request.account, request.load)
+        self._shares.add_running(request, request.load)
 
     def _announce_place(self) -> None:
         if self._has_waiting:
@@ -211,8 +233,11 @@ class FairQueue:
 
     def _take_place(self, request: QueuedRequest, turn: ClientTurn, ranks: Sequence[Target]) -> bool:
         """Release the request if a place is free for which no other process has a better turn."""
+        loads = self._balancer.loads.read(ranks)
+        if self._shares.is_seat_reserved(request, loads):
+            return False
         others = self._shared.read_others()
-        for rank in self._select_free(ranks):
+        for rank in self._select_free(loads):
             if all(turn <= turns.get(hash(rank.group), turn) for turns in others):
                 request.reservation.enter_context(self._balancer.count_load(rank, request.load))
                 self._shared.record_movement(rank)
@@ -237,8 +262,7 @@ class FairQueue:
         has_limits = all(rank.max_load is not None for rank in ranks)
         return ranks if has_limits and not self._is_stopped else ()
 
-    def _select_free(self, ranks: Sequence[Target]) -> list[Target]:
-        loads = self._balancer.loads.read(ranks)
+    def _select_free(self, loads: Mapping[Target, int]) -> list[Target]:
         return [rank for rank, load in loads.items() if self._has_room(rank, load)]
 
     def _has_room(self, rank: Target, load: int) -> bool:

@@ -13,7 +13,19 @@ from http import HTTPStatus
 from aiohttp import web
 
 from yrnode.relay.protocol.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
-from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import (
+    CANCELLED,
+    COMPLETED,
+    LOST,
+    OPEN,
+    PREFILL,
+    REJECTED,
+    SENT,
+    STREAMING,
+    WAITING,
+    AttemptRecord,
+    RequestRecord,
+)
 from yrnode.relay.protocol.token_usage import uses_tokens
 from yrnode.relay.response_tokens import TokenCounts, combine_counts, parse_rank_counts
 
@@ -51,6 +63,7 @@ class RequestTrace:
             method=clean_name(request.method),
             api=clean_name(request.path),
         )
+        self.stage = WAITING
         self.is_test = False
         self.is_routine = False
         """Whether this is a health check or a request of yrnode itself, which the access log omits."""
@@ -86,11 +99,13 @@ class RequestTrace:
         if len(attempts) == MAX_ATTEMPTS:
             self.record.events += attempts.pop(MAX_ATTEMPTS // 2).events
         attempts.append(attempt)
+        self.stage = PREFILL if attempt.prefill else SENT
 
     def end_attempt(self) -> None:
         attempt = self.record.attempts[-1]
         self._waiting_since_s = self.age_s
         attempt.duration_s = self._waiting_since_s - attempt.began_s
+        self.stage = WAITING
 
     def record_repetition(self, *, has_output: bool) -> None:
         """Record that the request waits for another attempt."""
@@ -104,6 +119,7 @@ class RequestTrace:
         self._last_writes.append(data[-TAIL_BYTES:])
         record = self.record
         if record.is_stream and record.attempts and record.attempts[-1].ttft_s is None:
+            self.stage = STREAMING
             age_s = self.age_s
             record.attempts[-1].ttft_s = age_s - record.attempts[-1].began_s
             if record.ttft_s is None:
@@ -125,7 +141,7 @@ class RequestTrace:
     def record_whole_response(self, response: web.Response) -> None:
         """Record a complete response now, because aiohttp sends it only after the record is finished."""
         self.record_headers(response.status, response.headers)
-        if self.record.outcome == CANCELLED:
+        if self.record.outcome == CANCELLED and not self.record.code:
             self.record_end(classify_status(response.status), response.status)
 
     def record_end(self, outcome: str, status: int, code: str = "") -> None:
@@ -138,6 +154,18 @@ class RequestTrace:
         record = replace(self.record, duration_s=self.age_s)
         for key in self.offered_keys:
             _redact_key(record, key)
+        return record
+
+    def copy_open_record(self) -> RequestRecord:
+        """Return the record as `yrnode requests` shows it, with the times and the tokens so far."""
+        record = self.copy_record()
+        record.outcome = OPEN
+        record.prompt_tokens, record.cached_tokens, record.completion_tokens = self._read_rank_counts()
+        if self._waiting_since_s is not None:
+            record.wait_s += record.duration_s - self._waiting_since_s
+        else:
+            *earlier, last = record.attempts
+            record.attempts = [*earlier, replace(last, outcome=OPEN, duration_s=record.duration_s - last.began_s)]
         return record
 
     def finish(self, *, has_stages: bool = False) -> RequestRecord:

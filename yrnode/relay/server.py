@@ -1,4 +1,4 @@
-"""One process of the relay: the HTTP server for clients, and the control socket for the daemon."""
+"""One process of the relay: the HTTP server for clients, and the control socket for the daemon and commands."""
 
 from __future__ import annotations
 
@@ -31,11 +31,18 @@ from yrnode.relay.heap import trim_heap
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
-from yrnode.relay.protocol.messages import MAX_MESSAGE_BYTES, RelaySettings
+from yrnode.relay.protocol.messages import (
+    MAX_MESSAGE_BYTES,
+    OPEN_REQUESTS_PREFIX,
+    RelayClusterState,
+    RelayReport,
+    RelaySettings,
+)
 from yrnode.relay.protocol.request_id import ID_HEADER
 from yrnode.relay.protocol.request_record import LOST
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.request_trace import get_trace, is_test_request
+from yrnode.relay.running_requests import answer_operator
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -90,7 +97,7 @@ class RelayServer:
         self._context.queue.start(self._number)
         control_socket = self._context.settings.list_sockets()[self._number]
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, setattr, self, "_is_stopping", True)
-        async with await asyncio.start_unix_server(self._answer_daemon, control_socket, limit=MAX_MESSAGE_BYTES):
+        async with await asyncio.start_unix_server(self._answer_control, control_socket, limit=MAX_MESSAGE_BYTES):
             # Meanwhile, new connections wait in the kernel's backlog.
             while tls and not tls.has_certificate:
                 if self._is_stopping:
@@ -204,19 +211,28 @@ class RelayServer:
             response.force_close()
             response.headers["Connection"] = "close"
 
-    async def _answer_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _answer_control(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
-            state = json.loads(await reader.readline())
-            await self._context.queue.prepare_drain(state)
-            self._guard.named_keys.update(state.pop("named_keys", None))
-            self._guard.update(state["access"], state.get("models"))
-            self._context.log.update(state["access_log"])
-            self._context.balancer.update(state)
-            self._context.updates.update(state)
-            self._context.tls.renew(state["certificate"])
-            report = self._context.build_report()
-            report["keys_digest"] = self._guard.named_keys.digest
-            writer.write(json.dumps(report).encode() + b"\n")
+            line = await reader.readline()
+            answer: object
+            if line.startswith(OPEN_REQUESTS_PREFIX):
+                handles = set(json.loads(line.removeprefix(OPEN_REQUESTS_PREFIX)))
+                answer = answer_operator(self._context.running, handles)
+            else:
+                answer = await self._apply_state(json.loads(line))
+            writer.write(json.dumps(answer).encode() + b"\n")
+
+    async def _apply_state(self, state: RelayClusterState) -> RelayReport:
+        await self._context.queue.prepare_drain(state)
+        self._guard.named_keys.update(state.pop("named_keys", None))
+        self._guard.update(state["access"], state.get("models"))
+        self._context.log.update(state["access_log"])
+        self._context.balancer.update(state)
+        self._context.updates.update(state)
+        self._context.tls.renew(state["certificate"])
+        report = self._context.build_report()
+        report["keys_digest"] = self._guard.named_keys.digest
+        return report
 
     def _return_memory(self) -> None:
         """Schedule a trim of the heap after a peak of requests, because glibc would keep the freed memory."""
@@ -280,10 +296,12 @@ async def serve(
         family, kind, protocol, _, _ = address
         return socket_class(family, kind, protocol)
 
+    connector = LagTolerantConnector(
+        limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False, socket_factory=create_socket
+    )
+    connector.watch_acknowledgements()
     async with aiohttp.ClientSession(
-        connector=LagTolerantConnector(
-            limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False, socket_factory=create_socket
-        ),
+        connector=connector,
         timeout=aiohttp.ClientTimeout(total=None),
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,

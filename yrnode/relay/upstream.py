@@ -17,7 +17,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.headers import build_request_headers
 from yrnode.relay.prompt_work import RankInflows
 from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
-from yrnode.relay.protocol.request_record import AttemptRecord
+from yrnode.relay.protocol.request_record import SENT, AttemptRecord
 from yrnode.relay.rank_choice import Target
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
@@ -103,8 +103,11 @@ class Upstream:
     def record_rejection(self, status: int, error: str) -> None:
         self.record.status = status
         self.record.error = error
+        self.record_failed_stage()
+
+    def record_failed_stage(self) -> None:
+        """Name prefill as the attempt's rank if decode has not got the request."""
         if self.target is self.chosen.prefill:
-            # Decode has not got the request.
             self.record.rank = self.target.name
             self.record.prefill = self.record.prefill_revision = ""
             self.record_group(self.target.group)
@@ -145,4 +148,5 @@ class Upstream:
 
     def _record_handoff(self, prefill_url: str) -> None:
         self._prefill_load.close()
+        self._client.trace.stage = SENT
         self._context.answers.record_answer([prefill_url], self._began_at)

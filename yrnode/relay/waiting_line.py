@@ -25,14 +25,19 @@ class QueuedRequest:
     """The future that completes when the request may begin. None if it never had to wait."""
     reservation: ExitStack = field(default_factory=ExitStack)
     """Holds a place at a rank from the request's release until its task runs."""
+    arrived_at: float = field(default_factory=time.monotonic)
 
     @property
     def account(self) -> int:
-        """The key under which the request's load is counted.
+        return identify_account(self.client, self.groups)
 
-        It has the groups as well as the client, so that a client's use of one model does not delay it at another.
-        """
-        return hash((self.client, self.groups))
+
+def identify_account(client: str, groups: tuple[str, ...]) -> int:
+    """Return the key under which a client's load is counted.
+
+    It has the groups as well as the client, so that a client's use of one model does not delay it at another.
+    """
+    return hash((client, groups))
 
 
 @dataclass
@@ -79,6 +84,9 @@ class WaitingLine:
                 break
         account = min(turns, key=turns.__getitem__)
         return turns[account], next(iter(self._clients[account].requests))
+
+    def measure_longest_wait_s(self) -> float:
+        return time.monotonic() - min(next(iter(client.requests)).arrived_at for client in self._clients.values())
 
     def list_requests(self) -> list[QueuedRequest]:
         """List all queued requests, beginning with those of the clients that have the fewest."""

@@ -61,6 +61,6 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
 
         # Only the script's result shows that the ranks cannot be built.
         (nodes.dir / "env.sh").write_text("export VLLM_PORT=tcp://10.0.0.1:80\n")
-        assert "VLLM_PORT" in apply_changes(n0, {"env_from": ["./env.sh"]}, code=1)
-        assert "revision 6 is current, accepted by 2 of 2" in run_command(n0, "apply", "--revision", "2")
+        assert "VLLM_PORT" in apply_changes(n0, {"env_from": ["./env.sh"]}, code=2)
+        assert "revision 5 is current, accepted by 2 of 2" in run_command(n0, "apply", "--revision", "2")
         assert not any("Traceback" in node.output.read_text() for node in (n0, n1))

@@ -540,21 +540,22 @@ ADVICE = {
     ),
     Reason.REJECTING_REPLICA: _act(
         "副本拒绝请求",
-        "look for another process on the ports of {target}, and compare its model files and vLLM with those of its "
-        "replicas; the relay prefers the others meanwhile, and nothing restarts",
-        "需要处理：请检查 {target} 的端口上是否有其他进程，并对比它与其他副本的模型文件和 vLLM；"
-        "在此期间中继优先使用其他副本，不会因此重启。",
+        "compare the network, ports, model files and vLLM of {target} with those of its replicas, and restart it if "
+        "they are equal; the relay prefers the others meanwhile",
+        "需要处理：请对比 {target} 与其他副本的网络、端口、模型文件和 vLLM，如无差异请重启它；"
+        "在此期间中继优先使用其他副本。",
         RunbookSection("A replica rejects requests", "副本拒绝请求"),
-        condition="a replica [rejects requests](../runbook.md#a-replica-rejects-requests) that another one with "
-        "equal settings accepts",
+        _RESTART,
+        condition="a replica [rejects or fails requests](../runbook.md#a-replica-rejects-requests) that another one "
+        "with equal settings accepts",
     ),
     Reason.OVERLOAD: _watch(
         "服务过载",
-        "fix any outage first, and then add capacity as the problem describes; nothing restarts",
-        "如持续如此，请先排除服务中断，再按问题详情扩容（增加副本，或调大相应上限）；不会因此重启。",
+        "fix any outage first, and then free or add capacity as the problem describes; nothing restarts",
+        "如持续如此，请先排除服务中断，再按问题详情释放容量或扩容（取消请求、增加副本，或调大相应上限）；不会因此重启。",
         RunbookSection("The service is overloaded", "服务过载"),
-        condition="a request has [waited for a busy rank](../explanation/relay.md#overload) for 2 s, or the relay "
-        "reached one of the limits `processes`, `max_bytes` or `max_waiting`",
+        condition="a request has [waited for a busy rank](../explanation/relay.md#overload) for 2 s or in the "
+        "fair queue for 30 s, or the relay reached one of the limits `processes`, `max_bytes` or `max_waiting`",
     ),
     Reason.DEADLY_REQUEST: _watch(
         "请求导致引擎崩溃",

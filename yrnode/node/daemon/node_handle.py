@@ -160,9 +160,8 @@ class NodeHandle:
             "drained_groups": drained,
             "drain_s": drain_s,
             "unfinished_requests": None,
+            "check_notes": restart_check.describe_gaps(checks),
         }
-        if gaps := restart_check.describe_gaps(checks):
-            answer["check_notes"] = gaps
         if dry_run:
             if resolved.verb is verbs.STOP:
                 answer["unfinished_requests"] = await self.supervisor.routing.draining.count_requests(

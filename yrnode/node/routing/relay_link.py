@@ -13,6 +13,7 @@ from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
 from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.text import shorten_names
 from yrnode.model.traffic import RelayUsage, sum_relay_counts
 from yrnode.node.problems import report_problems
 from yrnode.node.routing.access_rules import build_access_rules
@@ -24,6 +25,7 @@ from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.protocol.messages import (
     AccessLogSettings,
     NamedKeyEntry,
+    QueueWait,
     RelayClusterState,
     RelayLimit,
     RelayReport,
@@ -42,6 +44,8 @@ OVERLOAD = Cause(
     "the service is overloaded",
     "requests get status 429 or 503, and wait in the relay; add a replica, or let the ranks queue more requests",
 )
+LONG_WAIT_S = 30.0
+"""A longer wait in the fair queue is an overload. That lasts as long again, or each released request would end it."""
 LIMIT_DETAILS: dict[RelayLimit, str] = {
     "processes": "requests are delayed for lack of CPU time; raise it if the host has idle cores",
     "max_bytes": "requests get status 503; raise it if the ranks serve and the host has the memory",
@@ -58,6 +62,8 @@ class RelayLink:
     requests: RecentRequests = field(default_factory=RecentRequests)
     _reports: Sequence[RelayReport] = ()
     _late_until: float = 0.0
+    _long_waits: dict[str, tuple[float, Cause]] = field(default_factory=dict)
+    """By the groups for which requests have waited: when that was reported last, and the problem."""
 
     def build_relay_state(self) -> RelayClusterState:
         snapshot = self.state.create_snapshot(time.monotonic())
@@ -170,11 +176,30 @@ class RelayLink:
         }
         if any(report.get("is_overloaded") for report in self._reports):
             problems["overload"] = OVERLOAD
-        if problems.keys() != self.state.problems.get("overload", {}).keys():
+        problems |= self._update_long_waits()
+        if problems != {key: each.cause for key, each in self.state.problems.get("overload", {}).items()}:
             self.state.is_overloaded = "overload" in problems
             self.state.is_relay_busy = "processes" in problems
             report_problems(self.state, self.events, "overload", problems)
             self.state.wake.set()
+
+    def _update_long_waits(self) -> dict[str, Cause]:
+        now = time.monotonic()
+        waits = (wait for report in self._reports for wait in report.get("longest_waits", ()))
+        # A process that knows the holder of the seats comes last, and so prevails.
+        for wait in sorted(waits, key=lambda wait: wait["holder"]):
+            if wait["waited_s"] >= LONG_WAIT_S:
+                self._long_waits[" ".join(wait["groups"])] = now, self.state.redact_cause(_explain_wait(wait))
+        self._long_waits = {key: each for key, each in self._long_waits.items() if now - each[0] < LONG_WAIT_S}
+        return {f"queue of {key}": cause for key, (_, cause) in self._long_waits.items()}
+
+
+def _explain_wait(wait: QueueWait) -> Cause:
+    message = f"requests wait more than {LONG_WAIT_S:g} s for a seat at {shorten_names(wait['groups'])}"
+    if not wait["holder"]:
+        return Cause(Reason.OVERLOAD, message, "no client holds most of the seats; add a replica")
+    advice = "list its requests with yrnode requests --open; --cancel ends them, and max_tokens limits their length"
+    return Cause(Reason.OVERLOAD, message, f"client {wait['holder']} holds most of the seats; {advice}")
 
 
 def _load_samples(samples: Iterable[RecordSample], now: float) -> Iterator[SampledRequest]:

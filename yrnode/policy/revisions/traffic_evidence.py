@@ -84,7 +84,9 @@ class RelayRecords:
         self.requests = [request for request in requests if request.record.is_inference]
         firsts = ((request, first) for request in self.requests for first in request.record.attempts[:1])
         self.by_group = group_pairs((name, request) for request, first in firsts for name in _list_groups(first))
-        rejections = list_rejections([*self.requests, *running.compared])
+        # A rollback would not mend the network.
+        found = list_rejections([*self.requests, *running.compared])
+        rejections = [each for each in found if not each.is_network_fault]
         self.rejections = group_pairs((name, each) for each in rejections for name in _list_groups(each.rejected))
 
     @cached_property

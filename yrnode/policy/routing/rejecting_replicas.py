@@ -34,12 +34,12 @@ QUIET_S = 30.0
 def list_current_rejections(evidence: ReplicaEvidence) -> list[Rejection]:
     """List those of ranks that still run, in comparison with a revision that still runs.
 
-    A failed cache load or transfer is left out, because its cause may be on another node.
+    A failed transfer is left out, because decode reports it for a fault of prefill too.
     """
 
     def is_current(rejection: Rejection) -> bool:
         rejected, accepted = rejection.rejected, rejection.accepted
-        if rejected.error == ABORTED:
+        if rejected.error == ABORTED and rejected.prefill:
             return False
         other = get_group_record(accepted.group, evidence.snapshot)
         is_running = rejected.generation == get_generation(rejected.group, evidence.snapshot)
@@ -65,7 +65,8 @@ def _group_proof(rejections: Iterable[Rejection], evidence: ReplicaEvidence) -> 
         for own in group_pairs((each.rejected.group, each) for each in like).values():
             ranks = {each.rejected.rank for each in own}
             if has_lead(own, (each for rank in ranks for each in saved.get(rank, ()))):
-                telling += _select_unreported(own, evidence) if own[0].is_server_error else own
+                is_seen_by_own_node = own[0].is_server_error and not own[0].is_network_fault
+                telling += _select_unreported(own, evidence) if is_seen_by_own_node else own
     telling.sort(key=lambda each: each.request.ended_at)
     by_group = group_pairs((each.rejected.group, each) for each in telling)
     return {group: own for group, own in by_group.items() if count_different(own) >= MIN_PROOF}

@@ -18,6 +18,7 @@ MIN_LEAD = 4
 ADAPTERS = "the LoRA adapters loaded at run time"
 RANK_ERROR = AttemptOutcome.RANK_ERROR.name.lower()
 """Unlike overload or the death of an engine, it is the response of a working rank to one request."""
+UNACKNOWLEDGED = AttemptOutcome.UNACKNOWLEDGED.name.lower()
 NOT_FOUND = 404
 _SERVER_ERROR = 500
 
@@ -40,7 +41,11 @@ class Rejection:
 
     @property
     def is_server_error(self) -> bool:
-        return self.rejected.outcome == RANK_ERROR
+        return self.rejected.outcome in (RANK_ERROR, UNACKNOWLEDGED)
+
+    @property
+    def is_network_fault(self) -> bool:
+        return self.rejected.outcome == UNACKNOWLEDGED
 
     @property
     def lacks_model(self) -> bool:
@@ -55,6 +60,8 @@ class Rejection:
     @property
     def description(self) -> str:
         """The error in words, such as "status 404: the model does not exist". It has no text of the request."""
+        if self.is_network_fault:
+            return AttemptOutcome.UNACKNOWLEDGED.value
         kind = ERROR_KINDS.get(self.rejected.error)
         # The error event of a stream follows status 200.
         status = max(self.rejected.status, _SERVER_ERROR if self.is_server_error else 0)
@@ -71,7 +78,7 @@ def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:
             if rejected.error != MEDIA_DOWNLOAD:
                 found.append(Rejection(request, rejected, _select_stage(accepted, rejected)))
         elif record.outcome == COMPLETED:
-            failed = [attempt for attempt in record.attempts if attempt.outcome == RANK_ERROR and attempt.group]
+            failed = [each for each in record.attempts if each.outcome in (RANK_ERROR, UNACKNOWLEDGED) and each.group]
             found += (Rejection(request, each, _select_stage(record.attempts[-1], each)) for each in failed[:1])
     return found
 
@@ -101,6 +108,8 @@ def list_explanations(
 
     `own` and `models`: what the cluster file gives the rank that has rejected it.
     """
+    if rejection.is_network_fault:
+        return ()
     if rejection.lacks_model:
         # No setting makes a rank deny a model that the cluster file gives it.
         model = rejection.request.record.model

@@ -2,6 +2,9 @@
 
 The daemon connects to the socket of each process, writes a `RelayClusterState` as one line of JSON, and reads a
 `RelayReport`. At the progress socket, it reads one line with the list of the `ProgressCounters`.
+
+`yrnode requests` writes `OPEN_REQUESTS_PREFIX` and a JSON list of handles to the socket of each process. It reads the
+records of the requests that this has cancelled by their handles, or of all open requests if the list is empty.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ ANY_MODEL = "*"
 """A wildcard in a group's list of models: the group may serve names that the cluster file does not have."""
 NODE_HEADER = "x-yrnode-secret"
 """The header in which a daemon sends its credential to the relay of another node."""
+OPEN_REQUESTS_PREFIX = b"open-requests "
+"""It is not JSON, so that a relay of an earlier release closes the connection without any effect."""
 NO_KEY = ""
 """An entry in a group's list of API keys which means that it accepts every client."""
 DEFAULT_CAPACITY = 128
@@ -271,14 +276,24 @@ class RunningReport(TypedDict):
     """The records so far of the requests that a working rank has failed, and whose next attempt is running."""
 
 
-class KeysReport(TypedDict, total=False):
-    """The part of a `RelayReport` that the guard adds. A relay of 0.6.0 has no named keys, and does not send it."""
+class QueueWait(TypedDict):
+    """The oldest request that waits in the fair queue for these groups."""
 
+    groups: list[str]
+    waited_s: float
+    holder: str
+    """The client that holds most of the seats, or an empty string if none does."""
+
+
+class AddedReportKeys(TypedDict, total=False):
+    """Delete in 0.8.0, and move its keys into `RelayReport`: a relay of 0.6.0 does not send them."""
+
+    longest_waits: list[QueueWait]
     keys_digest: str
     """The digest of the named keys that the process accepts. Empty until it has received any."""
 
 
-class RelayReport(KeysReport):
+class RelayReport(AddedReportKeys):
     """The counters and findings with which a process of the relay responds to each cluster state."""
 
     counts: dict[str, int]

@@ -33,6 +33,7 @@ class AttemptOutcome(Enum):
     HANDOFF_EXPIRED = "prefill did not hold the KV blocks until decode had fetched them"
     HANDOFF_MISMATCH = "prefill and decode built different prompts from the request; compare their chat templates"
     STUCK = "the request was stuck in its rank"
+    UNACKNOWLEDGED = "the rank's host did not acknowledge the request; check the network and its MTU"
     UNDELIVERED = "the rank's events did not reach the relay; check the network between them"
     ROUTER_TIMEOUT = "the response exceeded the router's timeout; raise router.args.request-timeout-secs"
     GATEWAY_TIMEOUT = "the response exceeded a timeout between the relay and the rank"

@@ -19,7 +19,18 @@ REFUSED = "refused"
 LOST = "lost"
 """The outcome of a request that has failed because of a fault in the service."""
 CANCELLED = "cancelled"
-"""The outcome of a request whose client has left. A request that still runs has it too."""
+"""The outcome of a request whose client has left, or that an operator has ended. A running request has it too."""
+OPEN = "open"
+"""The outcome that `yrnode requests` shows for a request that has not ended."""
+
+QUEUED = "queued"
+"""The stage of an open request in the fair queue."""
+WAITING = "waiting"
+"""The stage of an open request that waits for a rank to serve, or for its next attempt."""
+PREFILL = "prefill"
+SENT = "sent"
+"""The stage of an open request that a rank has, before any output. Without a stream, it lasts until the end."""
+STREAMING = "streaming"
 
 
 @dataclass
@@ -98,11 +109,13 @@ class RequestRecord:
     outcome: str = CANCELLED
     """How the request has ended: `COMPLETED`, `REJECTED`, `REFUSED`, `LOST` or `CANCELLED`."""
     code: str = ""
-    """The relay's error code for a refused or lost request."""
+    """The relay's error code for a refused or lost request, or one that an operator has ended."""
     last_failure: str = ""
     """How the last failed attempt has ended, as the text of its `AttemptOutcome`."""
     wait_s: float = 0.0
     """The time in which no rank had the request, after its body had arrived."""
+    wait_cause: str = ""
+    """How full the ranks were and who had filled them, if the request has found no free seat."""
     was_delayed: bool = False
     """Whether the request has waited for another attempt before its response began."""
     was_resumed: bool = False

@@ -1,0 +1,178 @@
+"""An operator sees and cancels the requests that have not ended, and the busiest client leaves a seat to others."""
+
+import asyncio
+import contextlib
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.relay.test_fair_queue import FLOOD, OTHER, held_ranks
+from tests.support.relay import open_client, read_stream
+from tests.support.revisions import run_command
+from tests.support.routed_node import routed_file, running
+from tests.support.waiting import until
+from yrnode.cli.open_requests import find_open_requests
+from yrnode.model.errors import CommandFailed
+from yrnode.relay import seat_shares
+from yrnode.relay.rank_choice import Target
+from yrnode.relay.seat_shares import SeatShares
+from yrnode.relay.shared_turns import SharedTurns
+from yrnode.relay.waiting_line import QueuedRequest
+
+SEATS = 4
+
+
+@contextlib.asynccontextmanager
+async def one_rank(run_dir, **settings):
+    """A rank with four seats and one further place. `run_dir` is that of the node."""
+    async with held_ranks(**settings) as ranks:
+        (run_dir / "router").symlink_to(ranks.relay.settings.run_dir)
+        [backend] = ranks.describe("blue")
+        await ranks.relay.publish(backends=[backend | {"capacity": SEATS, "max_load": SEATS + 1}])
+        yield ranks
+
+
+async def find(run_dir, address=None, cancel=False):
+    def matches(request):
+        return address in (None, request.address)
+
+    return await asyncio.to_thread(find_open_requests, run_dir, matches, cancel=cancel)
+
+
+@pytest.mark.parametrize("processes", [1, 3])
+async def test_cancelling_a_client_frees_its_seats_and_its_places_in_the_queue(tmp_path, processes):
+    async with one_rank(tmp_path, processes=processes) as ranks:
+        for count in range(1, SEATS + 4):
+            ranks.send(FLOOD, f"flood {count - 1}")
+            await ranks.wait_for(arrivals=min(count, SEATS + 1), kept=max(0, count - SEATS - 1))
+        ranks.send(OTHER, "other")
+        await ranks.wait_for(arrivals=SEATS + 1, kept=3)
+        found = await find(tmp_path)
+        assert sorted((each.address, each.stage, each.outcome) for each in found) == [
+            *[(FLOOD, "queued", "open")] * 2,
+            *[(FLOOD, "sent", "open")] * (SEATS + 1),
+            (OTHER, "queued", "open"),
+        ]
+        assert all(0 < each.wait_s <= each.duration_s for each in found)
+
+        assert len(await find(tmp_path, FLOOD, cancel=True)) == SEATS + 3
+        for number in range(SEATS + 3):
+            status, text = await ranks.requests.pop(f"flood {number}")
+            assert (status, json.loads(text)["error"]["code"]) == (422, "request_cancelled")
+        await until(lambda: "other" in ranks.arrivals)
+        assert [each.address for each in await find(tmp_path)] == [OTHER]
+        assert await ranks.finish_all() == {200: 1}
+        records = await ranks.relay.wait_for_records(SEATS + 4)
+        ends = {(each.address, each.outcome, each.code, each.is_error) for each in records}
+        assert ends == {(FLOOD, "cancelled", "request_cancelled", False), (OTHER, "completed", "", False)}
+        assert await find(tmp_path, cancel=True) == []
+
+
+async def test_a_waiting_request_knows_who_has_filled_the_ranks(tmp_path):
+    async with one_rank(tmp_path) as ranks:
+        await ranks.flood(SEATS + 1, kept=0)
+        ranks.send(OTHER, "other")
+        await ranks.wait_for(arrivals=SEATS + 1, kept=1)
+        [request] = await find(tmp_path, OTHER)
+        assert request.wait_cause == f"the ranks had 5 requests for 4 seats, 5 of client {FLOOD}"
+        [report] = await ranks.relay.publish()
+        [wait] = report["longest_waits"]
+        assert (wait["groups"], wait["holder"], wait["waited_s"] > 0) == (["blue"], FLOOD, True)
+
+
+@pytest.mark.parametrize("processes", [1, 3])
+async def test_the_busiest_client_gets_no_last_seat_once_there_is_another(tmp_path, processes):
+    async with one_rank(tmp_path, processes=processes) as ranks:
+        ranks.send(OTHER, "earlier")
+        await ranks.wait_for(arrivals=1, kept=0)
+        ranks.end("earlier")
+        await ranks.requests["earlier"]
+        for number in range(SEATS + 1):
+            ranks.send(FLOOD, f"flood {number}")
+            await ranks.wait_for(arrivals=min(number + 2, SEATS), kept=max(0, number + 2 - SEATS))
+        ranks.send(OTHER, "other")
+        await ranks.wait_for(arrivals=SEATS + 1, kept=2)
+        ranks.end("other")
+        await ranks.requests["other"]
+        assert (await ranks.finish("flood 0")).startswith("flood")
+        await ranks.wait_for(arrivals=SEATS + 2, kept=1)
+        assert await ranks.finish_all() == {200: SEATS + 3}
+
+
+@pytest.mark.parametrize(
+    ("running_loads", "is_reserved"),
+    [
+        ({"a": 6}, False),
+        ({"a": 7}, True),
+        ({"a": 3, "b": 2, "c": 2}, True),
+        ({"a": 3, "b": 3, "c": 1}, False),
+        ({"a": 3, "b": 4}, False),
+        ({"b": 7}, False),
+    ],
+)
+def test_for_whom_the_last_of_eight_seats_is_kept(running_loads, is_reserved, monkeypatch):
+    shares = SeatShares(SharedTurns(1))
+    loads = {Target("http://rank", "g", capacity=8): sum(running_loads.values())}
+    for client, load in running_loads.items():
+        shares.add_running(QueuedRequest(("g",), client, 1), load)
+    request = QueuedRequest(("g",), "a", 1)
+    shares.record_arrival(request)
+    shares.record_arrival(QueuedRequest(("another model",), "b", 1))
+    assert not shares.is_seat_reserved(request, loads)
+    for client in "baa":
+        shares.record_arrival(QueuedRequest(("g",), client, 1))
+    assert shares.is_seat_reserved(request, loads) == is_reserved
+    monkeypatch.setattr(seat_shares, "OTHER_CLIENT_S", 0)
+    assert not shares.is_seat_reserved(request, loads)
+
+
+async def test_a_relay_of_an_earlier_release_is_named_and_an_ended_one_has_no_requests(tmp_path_factory):
+    async def close(reader, writer):
+        await reader.readline()
+        writer.close()
+
+    run_dir = Path(tmp_path_factory.mktemp("r"))
+    assert await find(run_dir) == []
+    (run_dir / "relay").mkdir()
+    async with await asyncio.start_unix_server(close, run_dir / "relay" / "0.sock"):
+        with pytest.raises(CommandFailed, match="before the upgrade"):
+            await find(run_dir)
+    assert await find(run_dir) == []
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+async def test_the_status_names_the_client_of_endless_streams_and_the_command_ends_them():
+    async def run(*words, code=0):
+        return await asyncio.to_thread(run_command, node, "requests", *words, code=code)
+
+    async def list_open():
+        return json.loads(await run("--open", "-o", "json"))["open"]
+
+    async def have_tokens():
+        return sum(bool(each["completion_tokens"]) for each in await list_open()) >= 2
+
+    def send(name):
+        body = {"model": "demo", "prompt": name, "max_tokens": 4000, "ignore_eos": True}
+        return asyncio.create_task(read_stream(http, node.router, body, headers={"X-Request-Id": name}))
+
+    group = {"args": {"served-model-name": "demo", "max-num-seqs": 2, "fake-token-time": 0.05}}
+    with running(routed_file({"a": group}, {"kind": "relay", "groups": ["a"]})) as node:
+        async with open_client() as http:
+            streams = [send(f"endless-{number}") for number in range(5)]
+            await until(have_tokens)
+            oldest = (await list_open())[0]
+            assert (oldest["stage"], oldest["attempts"][0]["rank"], oldest["node"]) == ("streaming", "rank/a/0", "n0")
+            assert "still open, streaming" in await run(oldest["id"])
+            assert "still open: 5" in await run()
+            await until(lambda: f"client {oldest['address']} holds most" in str(node.status()["problems"]), 90)
+
+            assert "needs an ID" in await run("--cancel", code=2)
+            assert "cancelled requests: 1" in await run("--cancel", oldest["id"])
+            assert "is not open" in await run("--cancel", oldest["id"], code=1)
+            assert "cancelled requests: 4" in await run("--cancel", "--client", oldest["address"])
+            assert {each.error["code"] for each in await asyncio.gather(*streams)} == {"request_cancelled"}
+            assert "422 request_cancelled" in await run(oldest["id"])
+            assert (await read_stream(http, node.router, {"model": "demo", "prompt": "a", "max_tokens": 2})).usage
+            assert node.component("rank/a/0")["restarts"] == 0
