@@ -9,7 +9,7 @@ import pytest
 from yrnode.cli.argument_types import resolve_until
 from yrnode.cli.log_period import LogPart, select_period
 from yrnode.cli.main import create_parser
-from yrnode.model.moments import find_line_time
+from yrnode.util.moments import find_line_time
 
 pytestmark = pytest.mark.usefixtures("beijing_time")
 

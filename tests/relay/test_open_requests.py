@@ -3,18 +3,24 @@
 import asyncio
 import contextlib
 import json
+import math
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests.relay.test_fair_queue import FLOOD, OTHER, held_ranks
-from tests.support.relay import open_client, read_stream
+from tests.relay.test_fair_queue import FLOOD, OTHER, TEXT, describe_rank, held_ranks
+from tests.support.relay import create_settings, create_state, open_client, read_stream
 from tests.support.revisions import run_command
 from tests.support.routed_node import routed_file, running
 from tests.support.waiting import until
 from yrnode.cli.open_requests import find_open_requests
 from yrnode.model.errors import CommandFailed
 from yrnode.relay import seat_shares
+from yrnode.relay.access import Access
+from yrnode.relay.balancer import Balancer
+from yrnode.relay.demand import Demand
+from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.seat_shares import SeatShares
 from yrnode.relay.shared_turns import SharedTurns
@@ -98,6 +104,38 @@ async def test_the_busiest_client_gets_no_last_seat_once_there_is_another(tmp_pa
         assert (await ranks.finish("flood 0")).startswith("flood")
         await ranks.wait_for(arrivals=SEATS + 2, kept=1)
         assert await ranks.finish_all() == {200: SEATS + 3}
+
+
+async def test_other_clients_keep_out_of_a_full_rank_that_stands_still(monkeypatch):
+    async def run(address, name):
+        trace = SimpleNamespace(record=SimpleNamespace(client=address), is_routine=False)
+        # The conversation is too long to move for a shorter wait.
+        demand = Demand("POST", TEXT, conversation=b"c", size=10**6, is_later_turn=True)
+        client = SimpleNamespace(demand=demand, access=Access(), trace=trace)
+        async with queue.admit(client):
+            with balancer.assign(client.demand, client.access) as target, queue.watch_attempt(target):
+                targets[name] = target.group
+                await asyncio.Event().wait()
+
+    async def start(address, name):
+        tasks[name] = asyncio.create_task(run(address, name))
+        await until(lambda: name in targets)
+        return targets[name]
+
+    settings, targets, tasks = create_settings("", ""), {}, {}
+    balancer = Balancer(settings)
+    backends = [describe_rank("http://rank", group) | {"capacity": 4, "max_load": 9} for group in "ab"]
+    balancer.update(create_state() | {"backends": backends, "models": {"a": ["m"], "b": ["m"]}})
+    queue = FairQueue(settings, balancer)
+    [full] = {await start(FLOOD, number) for number in range(4)}
+    monkeypatch.setattr(seat_shares, "BLOCKED_AFTER_S", math.inf)
+    assert await start(OTHER, "beside a rank that moves") == full
+    monkeypatch.setattr(seat_shares, "BLOCKED_AFTER_S", 0)
+    assert await start(FLOOD, "its own") == full
+    assert await start(OTHER, "beside a rank that stands still") != full
+    for task in tasks.values():
+        task.cancel()
+    await asyncio.wait(tasks.values())
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,6 @@ from yrnode.api.timestamps import format_timestamp
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.json_text import parse_json_or
-from yrnode.model.moments import MAX_MOMENT
 from yrnode.model.restart_check import RestartQuery
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_handle import NodeHandle
@@ -40,6 +39,7 @@ from yrnode.programs.vllm.client.prompt_length import MAX_TOKENS
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.spec.verified_rank import describe_rank
 from yrnode.store import codec
+from yrnode.util.moments import MAX_MOMENT
 
 MAX_LOG_READERS = 8
 MAX_SEARCHES = 4

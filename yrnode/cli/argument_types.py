@@ -4,13 +4,13 @@ import argparse
 import time
 
 from yrnode.model.errors import UsageError
-from yrnode.model.moments import DAY_S, MAX_MOMENT, is_time_of_day, parse_typed_time
 from yrnode.model.units import parse_duration
+from yrnode.util.moments import DAY_S, MAX_MOMENT, is_time_of_day, parse_typed_time
 
 MOMENT_HELP = "a time ago (10m, 7d), a time of day (14:03) or a date (2026-03-01, 03-01 14:03:05)"
 
 
-class Moment(float):
+class TypedMoment(float):
     """Seconds since the epoch, with the text from which they were parsed."""
 
     text: str
@@ -36,10 +36,10 @@ def parse_time(text: str) -> float:
         raise argparse.ArgumentTypeError(str(e)) from None
 
 
-def parse_moment(text: str) -> Moment:
+def parse_moment(text: str) -> TypedMoment:
     """Parse a point in time. Without a time zone it is in that of this host, in which the commands print times."""
     try:
-        moment = Moment(min(max(0.0, parse_typed_time(text, time.time())), MAX_MOMENT))
+        moment = TypedMoment(min(max(0.0, parse_typed_time(text, time.time())), MAX_MOMENT))
     except (ValueError, OverflowError, OSError):
         raise argparse.ArgumentTypeError(f"{text!r} is not a valid time; use {MOMENT_HELP}") from None
     moment.text = text
@@ -48,8 +48,8 @@ def parse_moment(text: str) -> Moment:
 
 def resolve_until(args: argparse.Namespace) -> float | None:
     """Return the end of the period of `--since` and `--until`. Raises UsageError if it is before the start."""
-    since: Moment | None = args.since
-    until: Moment | None = args.until
+    since: TypedMoment | None = args.since
+    until: TypedMoment | None = args.until
     if since is None or until is None or since <= until:
         return until
     # At 14:05, the period from 14:00 to 14:10 does not end yesterday.

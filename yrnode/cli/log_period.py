@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from yrnode.model.moments import find_line_time
 from yrnode.process.instance_output import COLOUR, HEADER_PREFIX
+from yrnode.util.moments import find_line_time
 
 MAX_TAIL_BYTES = 16 * 1024**2
 """The most bytes that are read at once. A file may have no line breaks, or be sparse and terabytes long."""

@@ -96,7 +96,7 @@ class CommandParser(argparse.ArgumentParser):
         options = {"--since", "--until"} & self._option_string_actions.keys()
         if not options:
             return list(words)
-        from yrnode.model.moments import is_date, is_time_of_day
+        from yrnode.util.moments import is_date, is_time_of_day
 
         joined: list[str] = []
         for word in words:

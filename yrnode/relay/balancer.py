@@ -127,9 +127,12 @@ class Balancer:
 
     def _list_usable_ranks(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Sequence[Target]:
         """List the ranks that the request may use now. The list is empty only if no rank is permitted."""
-        ranks = self.list_permitted_ranks(demand, access)
+        ranks: Sequence[Target] = self.list_permitted_ranks(demand, access)
         ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks
-        return self._apply_preferences(demand, ranks, self.loads.read(ranks) if self.table.avoided else {}, failed)
+        ranks = self._apply_preferences(demand, ranks, self.loads.read(ranks) if self.table.avoided else {}, failed)
+        if demand.blocked_ranks and not (failed or demand.needs_stored_response):
+            return [rank for rank in ranks if rank not in demand.blocked_ranks] or ranks
+        return ranks
 
     def _apply_preferences(
         self, demand: Demand, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Sequence[Target]

@@ -80,6 +80,8 @@ class FairQueue:
                 await self._keep(request)
             else:
                 self._count_running(request)
+            if request.blocked_ranks:
+                client.demand = replace(client.demand, blocked_ranks=request.blocked_ranks)
             yield
         finally:
             if request.is_running:
@@ -92,7 +94,7 @@ class FairQueue:
         """Return whether a new request is queued. Record how it has found the ranks."""
         if not client.trace.is_routine:
             self._shares.record_arrival(request)
-        is_full = not self._select_free(loads)
+        is_full = not self._select_free(request, loads)
         if is_full:
             client.demand = replace(client.demand, found_ranks_full=True)
         is_reserved = self._shares.is_seat_reserved(request, loads)
@@ -237,7 +239,7 @@ class FairQueue:
         if self._shares.is_seat_reserved(request, loads):
             return False
         others = self._shared.read_others()
-        for rank in self._select_free(loads):
+        for rank in self._select_free(request, loads):
             if all(turn <= turns.get(hash(rank.group), turn) for turns in others):
                 request.reservation.enter_context(self._balancer.count_load(rank, request.load))
                 self._shared.record_movement(rank)
@@ -262,8 +264,10 @@ class FairQueue:
         has_limits = all(rank.max_load is not None for rank in ranks)
         return ranks if has_limits and not self._is_stopped else ()
 
-    def _select_free(self, loads: Mapping[Target, int]) -> list[Target]:
-        return [rank for rank, load in loads.items() if self._has_room(rank, load)]
+    def _select_free(self, request: QueuedRequest, loads: Mapping[Target, int]) -> list[Target]:
+        """List the ranks with a place for the request, and note in it which ones are blocked."""
+        blocked = request.blocked_ranks = self._shares.find_blocked_ranks(request, loads)
+        return [rank for rank, load in loads.items() if self._has_room(rank, load) and rank not in blocked]
 
     def _has_room(self, rank: Target, load: int) -> bool:
         if rank.max_load is None or load < rank.max_load:

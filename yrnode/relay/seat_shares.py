@@ -17,6 +17,8 @@ from yrnode.relay.waiting_line import QueuedRequest, identify_account
 
 OTHER_CLIENT_S = 300
 """How long after a client's request the last free seat is kept for it."""
+BLOCKED_AFTER_S = 5.0
+"""How long no request must have begun or ended at a full rank before other clients keep out of its own queue."""
 
 
 class SeatShares:
@@ -54,6 +56,17 @@ class SeatShares:
             return False
         rivals = (held for client, held in self._list_busiest(request.groups, 2) if client != request.client)
         return self._shared.count_running(request.account) > max(rivals, default=0)
+
+    def find_blocked_ranks(self, request: QueuedRequest, loads: Mapping[Target, int]) -> frozenset[Target]:
+        """Return the full ranks that stand still while another client holds most of the seats.
+
+        In such a rank's own queue, the request could wait for ever while a seat is kept free at another rank.
+        """
+        full = (rank for rank, load in loads.items() if load >= rank.capacity)
+        still = frozenset(rank for rank in full if self._shared.measure_standstill_s(rank) > BLOCKED_AFTER_S)
+        if still and self.find_main_holder(request.groups, loads) not in ("", request.client):
+            return still
+        return frozenset()
 
     def find_main_holder(self, groups: tuple[str, ...], loads: Mapping[Target, int]) -> str:
         """Return the client that has more than half of the requests at the ranks, or an empty string."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
+from yrnode.relay.rank_choice import Target
 from yrnode.relay.shared_turns import ClientTurn
 
 
@@ -25,6 +26,8 @@ class QueuedRequest:
     """The future that completes when the request may begin. None if it never had to wait."""
     reservation: ExitStack = field(default_factory=ExitStack)
     """Holds a place at a rank from the request's release until its task runs."""
+    blocked_ranks: frozenset[Target] = frozenset()
+    """The ranks that were blocked when a place was last sought for the request."""
     arrived_at: float = field(default_factory=time.monotonic)
 
     @property

@@ -106,7 +106,7 @@ async def test_a_restart_is_accepted(create_node, tmp_path, lost, settings, forc
     shutil.rmtree(tmp_path / lost)
     answer = await lab.node.request_control("restart", "blue", ROOT, "", False, force=force)
     assert lab.node_state.groups["blue"].restart_request is not None
-    assert "check_notes" not in answer
+    assert answer["check_notes"] == []
 
 
 async def test_a_node_that_cannot_be_checked_is_named_and_refuses_nothing(create_node, tmp_path):

@@ -44,7 +44,7 @@ _TEXT_PARTS = ("text_config", "llm_config", "language_config", "thinker_config")
 
 
 def check_model_access(context: PreflightContext) -> list[Finding]:
-    found: list[Finding] = []
+    found = []
     for name, group in list_node_groups(context.host.cluster, context.host.node).items():
         if group.model.startswith("/") and (problem := evaluate_model_access(Path(group.model))):
             message = f"groups.{name}.model: {group.model}: {problem}"
@@ -66,7 +66,7 @@ def evaluate_model_access(path: Path) -> str:
 
 def check_model_files(context: PreflightContext) -> list[Finding]:
     node = context.host.node
-    found = []
+    found: list[Finding] = []
     for name, group in list_node_groups(context.host.cluster, node).items():
         path = Path(group.model)
         if path.is_dir() and path.is_absolute():
