@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support import rank_client
@@ -65,6 +67,26 @@ def go_back_to_a_node_that_is_gone(c: ChangingCluster) -> None:
     assert "revision 4 is current" in run_command(c["n0"], "apply", "--revision", "2")
     assert "needs node n1, which is absent" in run_command(c["n0"], "rollout", "--force", code=1)
     assert c.pids() == pids
+
+
+def test_a_dead_node_and_its_group_are_removed() -> None:
+    with changing_cluster(2, {"n0": 1}) as c:
+        router = {"node": "n0", "port": c.port + 2, "kind": "relay", "groups": ["serve", "gone"]}
+        c.change({"groups.gone": fake_group({"n1": 1}, c.port + 1, args={"max-num-seqs": 8}), "router": router})
+        c.distribute_file()
+        c.start()
+        c.wait_for_target("gone", good=1)
+        node, pids = c["n0"], c["n0"].pids()
+        c.power_off("n1")
+        c.wait("the absence", lambda: not node.status()["peers"]["n1"]["up"])
+        run_command(node, "fence", "n1", "--confirm-off")
+        c.change({"nodes.n1": REMOVED, "groups.gone": REMOVED, "router.groups": ["serve"]})
+        c.apply("--rollout")
+        run_command(node, "stop", "gone")
+        c.wait("health", lambda: node.status()["service"]["state"] == "serving" and not node.status()["problems"])
+        assert node.status()["incidents"] == []
+        assert not re.findall(r".*\b(?:gone|n1)\b.*", node.cli("status").stdout + node.get("/metrics")[1])
+        assert node.pids() == pids
 
 
 def test_groups_and_ranks_are_added_and_removed() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from concurrent.futures import Future
 
@@ -43,6 +42,7 @@ def test_a_failed_update_waits_unless_it_has_changed(
     monkeypatch.setattr(shared_address.Lane, "submit", staticmethod(run_at_once))
     update = shared_address._Update(reload)
     for now in range(30):
-        with contextlib.suppress(OSError):
-            update.follow(now, now >= changed_at)
+        ended_calls = len(calls)
+        update.follow(now, now >= changed_at)
+        assert (update.error is not None) == (0 < ended_calls <= failures)
     assert calls == called_at

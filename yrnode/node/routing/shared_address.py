@@ -47,9 +47,11 @@ MAX_RETRY_DELAY_S = 10.0
 
 
 class _Update:
-    """Calls a blocking function whenever its arguments change. It raises an error once, and tries again later."""
+    """Calls a blocking function whenever its arguments change. After an error, it tries again later."""
 
     def __init__(self, function: Callable[..., None]) -> None:
+        self.error: BaseException | None = None
+        """The error of the last call that has ended."""
         self._function = function
         self._lane = Lane()
         self._arguments: tuple[object, ...] = ()
@@ -58,10 +60,10 @@ class _Update:
         self._retry_at = math.inf
 
     def follow(self, now: float, *arguments: object) -> None:
-        error = self._call.exception() if self._call is not None and self._call.done() else None
-        if error is not None:
-            self._call = None
-            self._retry_at = now + self._backoff.next_s()
+        if self._call is not None and self._call.done():
+            self.error, self._call = self._call.exception(), None
+            if self.error is not None:
+                self._retry_at = now + self._backoff.next_s()
         if arguments != self._arguments:
             self._arguments = arguments
             self._retry_at = now
@@ -69,8 +71,6 @@ class _Update:
         if now >= self._retry_at:
             self._retry_at = math.inf
             self._call = self._lane.submit(self._function, *arguments)
-        if error is not None:
-            raise error
 
 
 class SharedAddress:
@@ -86,7 +86,10 @@ class SharedAddress:
         self._announce_at = time.monotonic() + ANNOUNCEMENT_PERIOD_S
 
     def follow_router(self, snapshot: Snapshot, keepalived: Instance | None) -> None:
-        """Let keepalived follow the state of the router and the list of nodes. Each reconcile calls this."""
+        """Let keepalived follow the state of the router and the list of nodes. Each reconcile calls this.
+
+        Raises the error of an update until that has succeeded, so that the step is shown as failed all that time.
+        """
         view = snapshot.components.get(KEEPALIVED)
         address = self._find_address()
         self._node_state.holds_router_address = address is not None and is_local_address(address[0])
@@ -108,6 +111,10 @@ class SharedAddress:
         self._demotion.follow(snapshot.now, directory / CUT_OFF_FILE, snapshot.now < self._demoted_until)
         if keepalived is not None and is_ready:
             self._reload.follow(snapshot.now, view.spec, keepalived)
+        # A keepalived that starts again reads its files anyway.
+        if error := self._withdrawal.error or self._demotion.error or (self._reload.error if is_ready else None):
+            # Each raise would lengthen its traceback.
+            raise error.with_traceback(None)
 
     def _repeat_announcement(self, now: float, address: str | None) -> None:
         """Announce the address once in each period. With None, the period begins again.

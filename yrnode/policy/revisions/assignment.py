@@ -94,7 +94,10 @@ def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bo
     stored = snapshot.cluster.records.get(name)
     if stored is not None and stored.record.order < record.order:
         return True
-    has_ended = is_stopped(name, snapshot) and record.state is not GroupState.RUNNING
+    # Only the group's own nodes change its record, so it stays as it was when they died.
+    dead_nodes = snapshot.cluster.fences.keys() - snapshot.cluster.nodes.keys()
+    is_dead = bool(record.nodes) and dead_nodes.issuperset(record.nodes)
+    has_ended = is_stopped(name, snapshot) and (record.state is not GroupState.RUNNING or is_dead)
     return is_routed or not (has_ended or record.rollout.follows_current)
 
 
