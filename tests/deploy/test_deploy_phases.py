@@ -160,3 +160,17 @@ def test_which_daemon_restarts(edits, rejected, findings, restarts, warnings):
     run = DeployRun(Mock(cluster=observed.cluster, nodes=[node], left_out={}), Mock(), 0.0, None)
     steps.restart_daemons(run)
     assert (node.restart_daemon.call_count, len(run.warnings)) == (restarts, warnings)
+
+
+@pytest.mark.parametrize(
+    ("failed_polls", "failures"), [(0, []), (2, []), (10**9, ["a: failed; nft; see yrnode status"])]
+)
+def test_a_task_that_keeps_failing_fails_the_deployment(monkeypatch, failed_polls, failures):
+    problems = [{"kind": "internal-error", "text": "a: failed", "detail": "nft"}, {"kind": "overload"}]
+    statuses = ({"problems": problems[poll >= failed_polls :]} for poll in range(10**9))
+    clock = iter(range(1000))
+    monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
+    run = DeployRun(Mock(nodes=[Mock(wait_for_daemon=lambda: next(statuses))]), Mock(), 600, None)
+    run.status = next(statuses)
+    steps._await_failed_tasks(run)
+    assert run.failures == failures
