@@ -83,9 +83,9 @@ def test_the_lists_of_a_long_log_are_exact_and_wrong_keys_hide_no_lost_request(t
     assert list_ids(summary.failed) == ["lost", "lost", "r1"]
     assert list_ids(summary.slowest) == ["slow", "slow", "lost"]
     assert [tuple(asdict(client).values()) for client in summary.clients] == [
-        ("10.0.0.2", None, 6000, 6000, 0.0, ""),
-        ("10.0.0.1", None, 2, 2, 4.0, ""),
-        ("10.0.0.1", 1, 2, 0, 18.0, ""),
+        ("10.0.0.1", 1, 2, 0, 18.0, "", 0),
+        ("10.0.0.1", None, 2, 2, 4.0, "", 0),
+        ("10.0.0.2", None, 6000, 6000, 0.0, "", 0),
     ]
 
 
@@ -97,7 +97,7 @@ async def test_the_overview_has_the_last_hour_of_all_relays(relays):
     assert (code, err, head[0].endswith(": 2, failed: 1")) == (0, "", True)
     assert " ".join(failed[2].split()[2:]) == "10.0.0.1 (key 2) 502 no_answer - 0 ms - 3.0 s b"
     assert [line.split()[-1] for line in slowest[2:]] == ["b", "a"]
-    assert " ".join(clients[2].split()) == "10.0.0.1 (key 2) 2 1 3.2 s"
+    assert " ".join(clients[2].split()) == "10.0.0.1 (key 2) 2 1 0 3.2 s"
     _, out, _ = await relays.search("--until", "1h", "-o", "json")
     assert [(each["id"], each["node"]) for each in json.loads(out)["slowest"]] == [("old", "n0")]
 
@@ -137,7 +137,8 @@ async def test_a_link_or_a_pipe_of_the_relays_user_is_not_read(relays):
 
 async def test_each_mistake_gets_one_line(relays, tmp_path):
     cases = [
-        (["unknown"], 1, "request unknown is not in the access log"),
+        (["unknown"], 1, "request unknown is neither open nor in the access log"),
+        (["--cancel"], 2, "--cancel needs an ID, --client or --key"),
         ([" "], 2, "it is empty"),
         (["--since", "1h", "--until", "2h"], 2, "--since is after --until"),
         (["--query", "{}"], 2, "not a valid query"),

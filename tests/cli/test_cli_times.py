@@ -62,7 +62,12 @@ def test_a_pasted_time_is_no_name(words):
 
 @pytest.mark.parametrize(
     ("since", "until", "expected"),
-    [("14:00", "14:10", "05 14:10"), ("23:50", "00:10", "05 00:10"), ("15:00", "16:00", "04 16:00")],
+    [
+        ("14:00", "14:10", "05 14:10"),
+        ("23:50", "00:10", "05 00:10"),
+        ("15:00", "16:00", "04 16:00"),
+        ("00:00", "23:59", "05 23:59"),
+    ],
 )
 def test_the_end_of_a_period_follows_its_start(since, until, expected):
     args = create_parser("requests").parse_args(["--since", since, "--until", until])

@@ -27,6 +27,7 @@ ENCODED = {
     "deflate": ("deflate", zlib.compress(BODY)),
     "raw deflate": ("deflate", zlib.compress(BODY)[2:-4]),
     "identity": ("identity", BODY),
+    "character set": ("UTF-8", BODY),
 }
 REFUSED = {
     "zstd": ("zstd", BODY, 415, "unsupported_encoding", "zstd"),
@@ -108,7 +109,7 @@ async def test_a_compressed_request_gets_the_salt_and_the_models_of_its_key():
     async with relay_before(entry.answer, awaits_rules=True) as entry.relay:
         await entry.publish()
         assert await send("m") == expect("a", "x")
-        assert await send("other") == await entry.send("a", model="other")
+        assert await send("other") == await entry.send("a", model="other", cache_salt="x")
 
 
 async def test_bombs_take_little_memory_and_one_step_in_each_iteration_of_the_loop():

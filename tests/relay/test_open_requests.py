@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import copy
 import json
 import math
 from pathlib import Path
@@ -104,6 +105,35 @@ async def test_the_busiest_client_gets_no_last_seat_once_there_is_another(tmp_pa
         assert (await ranks.finish("flood 0")).startswith("flood")
         await ranks.wait_for(arrivals=SEATS + 2, kept=1)
         assert await ranks.finish_all() == {200: SEATS + 3}
+
+
+async def test_max_wait_does_not_give_the_last_seat_away(tmp_path):
+    async def has_waited_long():
+        [report] = await ranks.relay.publish()
+        return any(wait["waited_s"] > 1 for wait in report["longest_waits"])
+
+    async with one_rank(tmp_path, max_wait=0.2) as ranks:
+        ranks.send(OTHER, "earlier")
+        await ranks.wait_for(arrivals=1, kept=0)
+        ranks.end("earlier")
+        await ranks.requests["earlier"]
+        for number in range(SEATS):
+            ranks.send(FLOOD, f"flood {number}")
+        await until(has_waited_long)
+        assert len(ranks.arrivals) == SEATS
+
+
+def test_a_light_client_gets_the_last_seat_although_its_process_does_not_know_the_busiest():
+    shared = SharedTurns(2)
+    shares = SeatShares(shared)
+    heavy, light = (QueuedRequest(("g",), client, 1) for client in "ab")
+    other_process = copy.copy(shares)
+    other_process._own_loads = {}
+    for process, request, load in ((other_process, heavy, 6), (shares, light, 1)):
+        process.record_arrival(request)
+        process.add_running(request, load)
+    loads = {Target("http://rank", "g", capacity=8): 7}
+    assert (other_process.is_seat_reserved(heavy, loads), shares.is_seat_reserved(light, loads)) == (True, False)
 
 
 async def test_other_clients_keep_out_of_a_full_rank_that_stands_still(monkeypatch):

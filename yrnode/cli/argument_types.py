@@ -2,6 +2,7 @@
 
 import argparse
 import time
+from datetime import datetime
 
 from yrnode.model.errors import UsageError
 from yrnode.model.units import parse_duration
@@ -53,7 +54,9 @@ def resolve_until(args: argparse.Namespace) -> float | None:
     if since is None or until is None or since <= until:
         return until
     # At 14:05, the period from 14:00 to 14:10 does not end yesterday.
-    if is_time_of_day(until.text) and (later := parse_typed_time(until.text, since + DAY_S / 2)) >= since:
+    end_of_day = datetime.fromtimestamp(since).replace(hour=23, minute=59, second=59).timestamp()
+    latest = max(since + DAY_S / 2, end_of_day)
+    if is_time_of_day(until.text) and (later := parse_typed_time(until.text, latest)) >= since:
         return later
     start, end = (time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at)) for at in (since, until))
     raise UsageError(f"yrnode {args.verb}: --since is after --until ({start} and {end}); use an earlier --since")

@@ -15,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonLocation, locate_daemon
 from yrnode.cli.open_requests import find_open_requests
-from yrnode.cli.peer_client import PeerClient, PeerError
+from yrnode.cli.peer_client import PeerClient, PeerError, PeerTooOld
 from yrnode.cli.request_search import MIN_NODE_CLIENTS, RequestQuery, join_summaries, search_log, summarize_open
 from yrnode.cli.request_text import describe_gap, format_matches, format_open, format_overview
 from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
@@ -191,7 +191,10 @@ def _search_own_log(location: DaemonLocation, query: RequestQuery) -> RequestSum
 def _search_other_node(cluster: Cluster, node: str, query: RequestQuery, *, cancel: bool) -> RequestSummary:
     client = PeerClient(cluster, "requests", f"run this command on {node}")
     method, path = ("POST", "/requests/cancel") if cancel else ("GET", "/requests")
-    entries = list(client.stream(node, path, method, query=json.dumps(asdict(query))))
+    try:
+        entries = list(client.stream(node, path, method, query=json.dumps(asdict(query))))
+    except PeerTooOld:  # Delete in 0.8.0
+        raise PeerError(node, "its yrnode is too old to cancel requests; upgrade it") from None
     try:
         [summary] = map(_SUMMARY.validate_python, entries)
     except ValueError:

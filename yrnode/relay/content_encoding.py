@@ -18,12 +18,14 @@ MAX_MEMBERS = 4096
 """The most gzip members in a body. Each takes a step, even if it is empty."""
 _GZIP = ("gzip", "x-gzip")
 _DEFLATE = "deflate"
+_CODINGS = (*_GZIP, _DEFLATE, "br", "zstd", "compress", "x-compress")
+"""Other names are ignored, as vLLM ignores them. Many Java clients send their character set in this header."""
 
 
 def read_encoding(request: web.BaseRequest) -> str:
-    """Return the encoding of the request's body, or an empty string for none. Raises RelayError if it is unknown."""
+    """Return the encoding of the request's body, or an empty string. Raises RelayError if it is unsupported."""
     names = ",".join(request.headers.getall("Content-Encoding", ())).lower().replace(",", " ").split()
-    encoding = ", ".join(name for name in names if name != "identity")
+    encoding = ", ".join(name for name in names if name in _CODINGS)
     if encoding not in ("", *_GZIP, _DEFLATE):
         message = f"Content-Encoding {clean_name(encoding)} is not supported; use gzip, deflate or no compression"
         raise RelayError(415, "unsupported_encoding", message)

@@ -159,18 +159,26 @@ class FairQueue:
         request.released = loop.create_future()
         self._lines.setdefault(request.groups, WaitingLine()).add(request)
         self.length += 1
-        deadline = loop.call_later(self._max_wait_s, self._release, request)
+        request.deadline = loop.call_later(self._max_wait_s, self._end_wait, request)
         self._schedule_dispatch()
         try:
             await request.released
         finally:
-            deadline.cancel()
+            request.deadline.cancel()
             if not request.is_running:
                 self._remove(request)
             # The balancer may choose another rank, or the client may have left.
             request.reservation.close()
             self._must_wake_others = True
             self._schedule_dispatch()
+
+    def _end_wait(self, request: QueuedRequest) -> None:
+        """Release a request after `max_wait`, but not onto the seat that is kept for other clients."""
+        loads = self._balancer.loads.read(self._list_limited_ranks(request.groups))
+        if not request.is_running and loads and self._shares.is_seat_reserved(request, loads):
+            request.deadline = asyncio.get_running_loop().call_later(self._max_wait_s, self._end_wait, request)
+        else:
+            self._release(request)
 
     def _release(self, request: QueuedRequest) -> None:
         if request.is_running:

@@ -25,13 +25,15 @@ class SeatShares:
     """The running load of each client. Create it before the processes fork.
 
     The loads are those of all processes, but a process knows only the names of its own clients. A client with many
-    requests has many connections, so every process knows it.
+    requests has many connections, so every process usually knows it.
     """
 
     def __init__(self, shared: SharedTurns) -> None:
         self._shared = shared
         self._own_loads: dict[tuple[str, ...], Counter[str]] = {}
-        # By the hash of the groups: the latest client, when it came, and when another one came last.
+        # By the hash of the groups: the client that has led last, the latest one, when that came, and when another
+        # one came last.
+        self._leading_account = allocate_words(MAX_GROUPS)
         self._last_account = allocate_words(MAX_GROUPS)
         self._last_arrival_ns = allocate_words(MAX_GROUPS)
         self._other_arrival_ns = allocate_words(MAX_GROUPS)
@@ -45,6 +47,9 @@ class SeatShares:
 
     def add_running(self, request: QueuedRequest, amount: int) -> None:
         self._shared.add_running(request.account, amount)
+        count, slot = self._shared.count_running, hash(request.groups) % MAX_GROUPS
+        if count(request.account) > count(self._leading_account[slot]):
+            self._leading_account[slot] = request.account
         loads = self._own_loads.setdefault(request.groups, Counter())
         loads[request.client] += amount
         if not loads[request.client]:
@@ -54,7 +59,11 @@ class SeatShares:
         """Return whether the request would take the last free seat, while its client holds more than any other."""
         if sum(loads.values()) + request.load < _count_seats(loads) or not self._has_other_client(request):
             return False
-        rivals = (held for client, held in self._list_busiest(request.groups, 2) if client != request.client)
+        rivals = [held for client, held in self._list_busiest(request.groups, 2) if client != request.client]
+        leader = self._leading_account[hash(request.groups) % MAX_GROUPS]
+        if leader != request.account:
+            # It may have all its requests in other processes.
+            rivals.append(self._shared.count_running(leader))
         return self._shared.count_running(request.account) > max(rivals, default=0)
 
     def find_blocked_ranks(self, request: QueuedRequest, loads: Mapping[Target, int]) -> frozenset[Target]:

@@ -24,6 +24,7 @@ class QueuedRequest:
     is_running: bool = False
     released: asyncio.Future[None] | None = None
     """The future that completes when the request may begin. None if it never had to wait."""
+    deadline: asyncio.TimerHandle | None = None
     reservation: ExitStack = field(default_factory=ExitStack)
     """Holds a place at a rank from the request's release until its task runs."""
     blocked_ranks: frozenset[Target] = frozenset()

@@ -236,7 +236,8 @@ async def test_the_lease_begins_when_the_engine_has_finished(stages, monkeypatch
     stream, sequence = await stages.queue_at(stages.prefill)
     read_output = stages.prefill.compute(sequence) if slow_part == "server" else None
     exchange = stages.prefill.package.exchange.BY_REQUEST_ID[sequence.request_id]
-    await until(lambda: exchange.age_s > lease_s)
+    expired_at_s = exchange.age_s + lease_s
+    await until(lambda: exchange.age_s > expired_at_s)
     (read_output or stages.prefill.compute(sequence))()
     assert (await stream).parts["text"] == "text"
     fetched = stages.decode.submitted[-1].sampling_params.extra_args["kv_transfer_params"]["remote_request_id"]
