@@ -182,7 +182,7 @@ async def test_a_client_that_may_use_only_some_groups_is_next_only_there():
 async def test_tests_and_retries_are_not_kept():
     async with held_ranks() as ranks:
         await ranks.flood(4, kept=2)
-        ranks.send(OTHER, "test", "?probe=yrnode")
+        ranks.send("127.0.0.1", "test", "?probe=yrnode")
         await ranks.wait_for(arrivals=3, kept=2)
         failing = ranks.arrivals[0]
         assert await ranks.finish(failing, web.Response(status=503)) == failing
