@@ -16,14 +16,16 @@ ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "dur
 OPEN_TITLES = ("time", "client", "stage", "rank", "age", "tokens", "id")
 CLIENT_TITLES = ("client", "requests", "failed", "open", "total duration")
 KEY_TITLES = ("key", "requests", *TOKEN_KINDS)
+_CANCEL_HINT = "to end requests: yrnode requests --cancel ID, or --cancel --client ADDRESS"
 
 
 def format_overview(summary: RequestSummary, since: float, limit: int) -> list[str]:
     lines = [f"requests since {_format_moment(since)}: {summary.count}, failed: {summary.failed_count}"]
     if summary.open_count:
         lines[0] += f", still open: {summary.open_count}"
+    if summary.open:
+        lines += [*_format_tables(("Open", OPEN_TITLES, list(map(_format_open_row, summary.open)))), _CANCEL_HINT]
     lines += _format_tables(
-        ("Open", OPEN_TITLES, list(map(_format_open_row, summary.open))),
         ("Failed", REQUEST_TITLES, list(map(_format_request_row, summary.failed))),
         ("Slowest", REQUEST_TITLES, list(map(_format_request_row, summary.slowest))),
         ("Busiest clients", CLIENT_TITLES, list(map(_format_client_row, summary.clients))),
@@ -40,6 +42,8 @@ def format_open(summary: RequestSummary, *, were_cancelled: bool) -> list[str]:
         lines += ["", *format_table(OPEN_TITLES, list(map(_format_open_row, summary.open)))]
     if summary.open_count > len(summary.open) and not were_cancelled:
         lines.append("these are the oldest; -n shows more of them")
+    if summary.open and not were_cancelled:
+        lines.append(_CANCEL_HINT)
     clients = [(_name_client(each), each.open_requests, _format_time(each.duration_s)) for each in summary.clients]
     return lines + _format_tables(("By client", ("client", "requests", "total age"), clients))
 
