@@ -162,15 +162,13 @@ def test_which_daemon_restarts(edits, rejected, findings, restarts, warnings):
     assert (node.restart_daemon.call_count, len(run.warnings)) == (restarts, warnings)
 
 
-@pytest.mark.parametrize(
-    ("failed_polls", "failures"), [(0, []), (2, []), (10**9, ["a: failed; nft; see yrnode status"])]
-)
-def test_a_task_that_keeps_failing_fails_the_deployment(monkeypatch, failed_polls, failures):
-    problems = [{"kind": "internal-error", "text": "a: failed", "detail": "nft"}, {"kind": "overload"}]
-    statuses = ({"problems": problems[poll >= failed_polls :]} for poll in range(10**9))
+@pytest.mark.parametrize(("failed_polls", "has_failed"), [(0, False), (2, False), (1000, True)])
+def test_a_task_that_keeps_failing_fails_the_deployment(monkeypatch, failed_polls, has_failed):
+    tasks = ({"reload": {"error": "no nft"}} if poll < failed_polls else {} for poll in range(1000))
+    polls = ({"a": {"failed_tasks": {}}, "b": {"failed_tasks": each}} for each in tasks)
     clock = iter(range(1000))
     monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
-    run = DeployRun(Mock(nodes=[Mock(wait_for_daemon=lambda: next(statuses))]), Mock(), 600, None)
-    run.status = next(statuses)
-    steps._await_failed_tasks(run)
-    assert run.failures == failures
+    monkeypatch.setattr(steps, "run_on_all", lambda *_: next(polls))
+    run = DeployRun(Mock(), Mock(), 600, None)
+    steps._await_failed_tasks(run, next(polls))
+    assert run.failures == ["b: the task 'reload' of yrnode keeps failing: no nft"] * has_failed

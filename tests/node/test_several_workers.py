@@ -136,12 +136,16 @@ def test_an_interrupted_check_leaves_no_keys(
     assert count_existing(getter, keys) == count_existing(setter, keys) == 0
 
 
-def test_the_helper_deletes_its_keys_if_its_parent_is_killed(lab: RunningCluster, tmp_path: Path) -> None:
+def test_the_helper_deletes_its_keys_if_its_parent_is_killed(
+    lab: RunningCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in read_key_variables(lab["n0"].home).items():
+        monkeypatch.setenv(name, value)
     own = load_cluster(lab["n0"].config)
     setter, getter = get_worker_address(own, "n0"), get_worker_address(own, "n1")
     keys = [f"{PREFIX}orphan-{i}" for i in range(3)]
     argv = [sys.executable, str(HELPER), "5000", "60", setter, getter]
-    env = {**os.environ, **read_key_variables(lab["n0"].home), "DATASYSTEM_CLIENT_LOG_DIR": str(tmp_path)}
+    env = {**os.environ, "DATASYSTEM_CLIENT_LOG_DIR": str(tmp_path)}
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env) as child:
         assert child.stdin is not None
         assert child.stdout is not None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,13 +15,7 @@ from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
 from yrnode.deploy.hosts.files import list_key_scripts
 from yrnode.deploy.hosts.findings import merge_findings, reject_blockers
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node, run_on_all
-from yrnode.deploy.hosts.health import (
-    find_need_for_action,
-    is_serving,
-    list_failed_tasks,
-    list_fenced_nodes,
-    list_troubles,
-)
+from yrnode.deploy.hosts.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.deploy.hosts.record import record_changes
 from yrnode.deploy.on_host.context_lengths import ContextLength, LengthRequest, read_context_lengths
@@ -331,14 +325,15 @@ def _restart_daemon(run: DeployRun, node: DeployedNode) -> None:
         )
 
 
-def _await_failed_tasks(run: DeployRun) -> None:
+def _await_failed_tasks(run: DeployRun, statuses: Mapping[str, StatusJson]) -> None:
     """Let the deployment fail if a task of a daemon keeps failing, because a part of it may not be in effect."""
     deadline = time.monotonic() + min(run.timeout_s, HEALTH_TIMEOUT_S)
-    failed = list_failed_tasks(run.status)
-    while failed and time.monotonic() < deadline:
+    while any(status["failed_tasks"] for status in statuses.values()) and time.monotonic() < deadline:
         time.sleep(SERVING_POLL_PERIOD_S)
-        failed = list_failed_tasks(run.hosts.nodes[0].wait_for_daemon())
-    run.failures += (f"{task}; see yrnode status" for task in failed)
+        statuses = run_on_all(run.hosts.nodes, DeployedNode.wait_for_daemon)
+    for node, status in statuses.items():
+        for name, task in status["failed_tasks"].items():
+            run.failures.append(f"{node}: the task {name!r} of yrnode keeps failing: {task['error']}")
 
 
 def wait_until_serving(run: DeployRun) -> None:
@@ -361,7 +356,7 @@ def wait_until_serving(run: DeployRun) -> None:
         first = statuses[hosts.nodes[0].name]
         if not troubles and is_serving(first) and (final := hosts.nodes[0].read_status("?traffic=1")):
             run.status = final
-            _await_failed_tasks(run)
+            _await_failed_tasks(run, statuses)
             return
         if reason := find_need_for_action(first):
             raise CommandFailed(f"{reason}; see yrnode status")

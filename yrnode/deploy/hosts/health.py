@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from yrnode.model.cause import Reason
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 
@@ -57,12 +56,6 @@ def list_troubles(status: StatusJson | None, ignored: Collection[str] = ()) -> l
     groups = list_fenced_groups(status)
     waiting = groups | {name for name, component in status["components"].items() if component["group"] in groups}
     return [reason for name, reason in status["unready"].items() if name not in {*waiting, *ignored}]
-
-
-def list_failed_tasks(status: StatusJson) -> list[str]:
-    """Describe the tasks of the cluster's daemons that have failed, and have not succeeded since."""
-    failed = (problem for problem in status["problems"] if problem["kind"] == Reason.INTERNAL_ERROR.value)
-    return ["; ".join(filter(None, (problem["text"], problem["detail"]))) for problem in failed]
 
 
 def is_serving(status: StatusJson) -> bool:
