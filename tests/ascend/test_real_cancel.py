@@ -59,6 +59,7 @@ async def test_a_cancelled_request_leaves_the_engine(lab, has_stages):
                     return await read_metric("generation_tokens_total") > before + 50
 
                 await until(has_generated, 120)
+                await until(lambda: is_running(1))
                 result = await asyncio.to_thread(cluster["n0"].cli, "requests", "--cancel", "endless", "-o", "json")
                 assert json.loads(result.stdout)["open_count"] == 1
                 cancelled_at = time.monotonic()

@@ -4,12 +4,14 @@ import json
 import os
 import threading
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
 
 from tests.cli.command_line import run_command
 from tests.cli.test_cli_other_nodes import SECRET, PeerApis
+from tests.relay.test_fair_queue import FLOOD, OTHER
+from tests.relay.test_open_requests import one_rank
 from yrnode.cli import requests
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
@@ -100,6 +102,32 @@ async def test_the_overview_has_the_last_hour_of_all_relays(relays):
     assert " ".join(clients[2].split()) == "10.0.0.1 (key 2) 2 1 0 3.2 s"
     _, out, _ = await relays.search("--until", "1h", "-o", "json")
     assert [(each["id"], each["node"]) for each in json.loads(out)["slowest"]] == [("old", "n0")]
+
+
+async def test_consecutive_periods_share_no_request_but_a_listed_time_includes_its_own(relays):
+    async def count(*words):
+        return json.loads((await relays.search(*words, "-o", "json"))[1])["count"]
+
+    second = int(time.time()) - 100
+    relays.write("n0", replace(create_record("a"), time=second + 0.5))
+    exact, listed = (time.strftime(form, time.localtime(second)) for form in ("%Y-%m-%dT%H:%M:%S", "%m-%d %H:%M:%S"))
+    assert (await count("--until", exact), await count("--since", exact), await count("--until", listed)) == (0, 1, 1)
+
+
+async def test_the_open_requests_of_another_node_are_listed_and_cancelled(relays):
+    async def list_open(*words):
+        code, out, _ = await relays.search(*words, "-o", "json")
+        return code, sorted((each["node"], each["address"]) for each in json.loads(out)["open"])
+
+    (run_dir := relays.where / "n1" / "run").mkdir(exist_ok=True)
+    async with one_rank(run_dir) as ranks:
+        ranks.send(OTHER, "other")
+        ranks.send(FLOOD, "endless")
+        await ranks.wait_for(arrivals=2, kept=0)
+        assert await list_open("--open") == (0, [("n1", FLOOD), ("n1", OTHER)])
+        assert await list_open("--cancel", "--client", FLOOD) == (0, [("n1", FLOOD)])
+        assert (await ranks.requests["endless"])[0] == 422
+        assert await list_open("--open") == (0, [("n1", OTHER)])
 
 
 async def test_the_texts_of_another_node_cannot_control_the_terminal_and_have_no_secret(relays):

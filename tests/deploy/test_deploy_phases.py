@@ -162,9 +162,11 @@ def test_which_daemon_restarts(edits, rejected, findings, restarts, warnings):
     assert (node.restart_daemon.call_count, len(run.warnings)) == (restarts, warnings)
 
 
-@pytest.mark.parametrize(("failed_polls", "has_failed"), [(0, False), (2, False), (1000, True)])
-def test_a_task_that_keeps_failing_fails_the_deployment(monkeypatch, failed_polls, has_failed):
-    tasks = ({"reload": {"error": "no nft"}} if poll < failed_polls else {} for poll in range(1000))
+@pytest.mark.parametrize(
+    ("counts", "has_failed"), [([], False), ([1, 2], False), ([1] * 999, False), (range(1, 999), True)]
+)
+def test_a_task_that_keeps_failing_fails_the_deployment(monkeypatch, counts, has_failed):
+    tasks = [*({"reload": {"error": "no nft", "count": count}} for count in counts), {}]
     polls = ({"a": {"failed_tasks": {}}, "b": {"failed_tasks": each}} for each in tasks)
     clock = iter(range(1000))
     monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))

@@ -134,6 +134,9 @@ def test_a_light_client_gets_the_last_seat_although_its_process_does_not_know_th
         process.add_running(request, load)
     loads = {Target("http://rank", "g", capacity=8): 7}
     assert (other_process.is_seat_reserved(heavy, loads), shares.is_seat_reserved(light, loads)) == (True, False)
+    full = {Target("http://rank", "g", capacity=7): 7}
+    assert shares.find_congested_ranks(light, full) == set(full)
+    assert not other_process.find_congested_ranks(heavy, full)
 
 
 async def test_other_clients_keep_out_of_a_full_rank_that_stands_still(monkeypatch):
@@ -158,9 +161,9 @@ async def test_other_clients_keep_out_of_a_full_rank_that_stands_still(monkeypat
     balancer.update(create_state() | {"backends": backends, "models": {"a": ["m"], "b": ["m"]}})
     queue = FairQueue(settings, balancer)
     [full] = {await start(FLOOD, number) for number in range(4)}
-    monkeypatch.setattr(seat_shares, "BLOCKED_AFTER_S", math.inf)
+    monkeypatch.setattr(seat_shares, "CONGESTED_AFTER_S", math.inf)
     assert await start(OTHER, "beside a rank that moves") == full
-    monkeypatch.setattr(seat_shares, "BLOCKED_AFTER_S", 0)
+    monkeypatch.setattr(seat_shares, "CONGESTED_AFTER_S", 0)
     assert await start(FLOOD, "its own") == full
     assert await start(OTHER, "beside a rank that stands still") != full
     for task in tasks.values():

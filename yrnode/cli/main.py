@@ -100,7 +100,7 @@ class CommandParser(argparse.ArgumentParser):
 
         joined: list[str] = []
         for word in words:
-            # The date is a word of its own, or follows an equals sign.
+            # The date is a separate argument, or follows an equals sign.
             before = [part for each in joined[-2:] for part in each.split("=")][-2:]
             if len(before) == 2 and before[0] in options and is_date(before[1]) and is_time_of_day(word):
                 joined[-1] += f" {word}"

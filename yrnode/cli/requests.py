@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import re
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
@@ -34,6 +35,7 @@ DEFAULT_OPEN_LIMIT = 100
 DEFAULT_WINDOW_S = 3600.0
 TIMEOUT_S = 60.0
 """How long the search on one node may take. Its `log_dir` may not respond."""
+_LISTED_TIME = re.compile(r"(\d\d-\d\d )?\d\d:\d\d:\d\d")
 _QUERY = TypeAdapter(RequestQuery)
 _SUMMARY = TypeAdapter(RequestSummary)
 
@@ -102,8 +104,11 @@ def _build_query(args: argparse.Namespace) -> RequestQuery:
         raise UsageError("yrnode requests: --cancel needs an ID, --client or --key; --open lists the requests")
     only_open = args.open or args.cancel
     end = resolve_until(args)
-    # The lists show whole seconds, and a time that is copied from them must include its request.
-    until = math.inf if end is None else math.nextafter(math.floor(end) + 1, 0)
+    until = math.inf if end is None else end
+    if end is not None and _LISTED_TIME.fullmatch(args.until.text):
+        # A time that is copied from a list must include its request. Other ends are exact, or the sums of two
+        # consecutive periods would share a second.
+        until = math.nextafter(end + 1, 0)
     since = args.since
     if since is None and not (args.id or only_open):
         since = max(0.0, min(math.inf if end is None else end, time.time()) - DEFAULT_WINDOW_S)

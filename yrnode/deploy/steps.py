@@ -326,14 +326,19 @@ def _restart_daemon(run: DeployRun, node: DeployedNode) -> None:
 
 
 def _await_failed_tasks(run: DeployRun, statuses: Mapping[str, StatusJson]) -> None:
-    """Let the deployment fail if a task of a daemon keeps failing, because a part of it may not be in effect."""
+    """Let the deployment fail if a task of a daemon keeps failing, because a part of it may not be in effect.
+
+    A task stays in the status for some minutes after a single failure, so only a further failure counts.
+    """
+    first = statuses
     deadline = time.monotonic() + min(run.timeout_s, HEALTH_TIMEOUT_S)
     while any(status["failed_tasks"] for status in statuses.values()) and time.monotonic() < deadline:
         time.sleep(SERVING_POLL_PERIOD_S)
         statuses = run_on_all(run.hosts.nodes, DeployedNode.wait_for_daemon)
     for node, status in statuses.items():
         for name, task in status["failed_tasks"].items():
-            run.failures.append(f"{node}: the task {name!r} of yrnode keeps failing: {task['error']}")
+            if task["count"] > first[node]["failed_tasks"].get(name, task)["count"]:
+                run.failures.append(f"{node}: the task {name!r} of yrnode keeps failing: {task['error']}")
 
 
 def wait_until_serving(run: DeployRun) -> None:

@@ -130,8 +130,8 @@ class Balancer:
         ranks: Sequence[Target] = self.list_permitted_ranks(demand, access)
         ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks
         ranks = self._apply_preferences(demand, ranks, self.loads.read(ranks) if self.table.avoided else {}, failed)
-        if demand.blocked_ranks and not (failed or demand.needs_stored_response):
-            return [rank for rank in ranks if rank not in demand.blocked_ranks] or ranks
+        if demand.congested_ranks and not (failed or demand.needs_stored_response):
+            return [rank for rank in ranks if rank not in demand.congested_ranks] or ranks
         return ranks
 
     def _apply_preferences(

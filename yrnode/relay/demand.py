@@ -43,8 +43,8 @@ class Demand:
     """How many of a rank's `max-num-seqs` the request needs, for all its prompts and choices."""
     found_ranks_full: bool = False
     """Whether the request had to wait in the fair queue because all its ranks were full."""
-    blocked_ranks: frozenset[Target] = frozenset()
-    """The full ranks at which no seat may become free, because another client's requests do not end."""
+    congested_ranks: frozenset[Target] = frozenset()
+    """The full ranks that the request should avoid, because another client's requests there may never end."""
     searched_ranks: frozenset[Target] = frozenset()
     """The ranks that were already tried, and lack the stored response that the request needs."""
     has_side_effects: bool = False

@@ -80,8 +80,8 @@ class FairQueue:
                 await self._keep(request)
             else:
                 self._count_running(request)
-            if request.blocked_ranks:
-                client.demand = replace(client.demand, blocked_ranks=request.blocked_ranks)
+            if request.congested_ranks:
+                client.demand = replace(client.demand, congested_ranks=request.congested_ranks)
             yield
         finally:
             if request.is_running:
@@ -273,9 +273,9 @@ class FairQueue:
         return ranks if has_limits and not self._is_stopped else ()
 
     def _select_free(self, request: QueuedRequest, loads: Mapping[Target, int]) -> list[Target]:
-        """List the ranks with a place for the request, and note in it which ones are blocked."""
-        blocked = request.blocked_ranks = self._shares.find_blocked_ranks(request, loads)
-        return [rank for rank, load in loads.items() if self._has_room(rank, load) and rank not in blocked]
+        """List the ranks with a place for the request, and record in it which ones are congested."""
+        congested = request.congested_ranks = self._shares.find_congested_ranks(request, loads)
+        return [rank for rank, load in loads.items() if self._has_room(rank, load) and rank not in congested]
 
     def _has_room(self, rank: Target, load: int) -> bool:
         if rank.max_load is None or load < rank.max_load:

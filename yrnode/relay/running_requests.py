@@ -25,7 +25,7 @@ def answer_operator(running: Mapping[RequestTrace, CancelRequest], handles: Coll
     """Cancel the requests with these handles, and return their records by handle. Without any, return all."""
     found: dict[str, object] = {}
     for trace, cancel in running.items():
-        # Clients choose the IDs, so these need not be unique.
+        # The request's ID is no handle, because clients may use one ID for several requests.
         handle = f"{id(trace)}-{trace.record.time}"
         if not trace.is_routine and (not handles or (handle in handles and cancel())):
             record = trace.copy_open_record()

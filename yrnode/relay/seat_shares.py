@@ -17,7 +17,7 @@ from yrnode.relay.waiting_line import QueuedRequest, identify_account
 
 OTHER_CLIENT_S = 300
 """How long after a client's request the last free seat is kept for it."""
-BLOCKED_AFTER_S = 5.0
+CONGESTED_AFTER_S = 5.0
 """How long no request must have begun or ended at a full rank before other clients keep out of its own queue."""
 
 
@@ -31,12 +31,13 @@ class SeatShares:
     def __init__(self, shared: SharedTurns) -> None:
         self._shared = shared
         self._own_loads: dict[tuple[str, ...], Counter[str]] = {}
-        # By the hash of the groups: the client that has led last, the latest one, when that came, and when another
-        # one came last.
         self._leading_account = allocate_words(MAX_GROUPS)
+        """The client with the highest load. Like the next three, it is in shared memory, by the groups' hash."""
         self._last_account = allocate_words(MAX_GROUPS)
+        """The client of the latest request."""
         self._last_arrival_ns = allocate_words(MAX_GROUPS)
         self._other_arrival_ns = allocate_words(MAX_GROUPS)
+        """When the latest request of any other client has arrived."""
 
     def record_arrival(self, request: QueuedRequest) -> None:
         slot = hash(request.groups) % MAX_GROUPS
@@ -66,14 +67,15 @@ class SeatShares:
             rivals.append(self._shared.count_running(leader))
         return self._shared.count_running(request.account) > max(rivals, default=0)
 
-    def find_blocked_ranks(self, request: QueuedRequest, loads: Mapping[Target, int]) -> frozenset[Target]:
+    def find_congested_ranks(self, request: QueuedRequest, loads: Mapping[Target, int]) -> frozenset[Target]:
         """Return the full ranks that stand still while another client holds most of the seats.
 
         In such a rank's own queue, the request could wait for ever while a seat is kept free at another rank.
         """
         full = (rank for rank, load in loads.items() if load >= rank.capacity)
-        still = frozenset(rank for rank in full if self._shared.measure_standstill_s(rank) > BLOCKED_AFTER_S)
-        if still and self.find_main_holder(request.groups, loads) not in ("", request.client):
+        still = frozenset(rank for rank in full if self._shared.measure_standstill_s(rank) > CONGESTED_AFTER_S)
+        leader = self._leading_account[hash(request.groups) % MAX_GROUPS]
+        if still and leader != request.account and 2 * self._shared.count_running(leader) > sum(loads.values()):
             return still
         return frozenset()
 

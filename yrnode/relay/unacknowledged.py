@@ -33,7 +33,7 @@ def abort_unacknowledged(connections: Iterable[ResponseHandler]) -> None:
         with contextlib.suppress(OSError):
             sock = connection.transport and connection.transport.get_extra_info("socket")
             if sock and _is_unacknowledged(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)):
-                # Otherwise the kernel would go on sending, and the rank might compute the request for nobody.
+                # Otherwise the kernel would keep sending, and the rank might compute an abandoned request.
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _DISCARD_ON_CLOSE)
                 connection.set_exception(UnacknowledgedError())
                 connection.abort()

@@ -27,8 +27,8 @@ class QueuedRequest:
     deadline: asyncio.TimerHandle | None = None
     reservation: ExitStack = field(default_factory=ExitStack)
     """Holds a place at a rank from the request's release until its task runs."""
-    blocked_ranks: frozenset[Target] = frozenset()
-    """The ranks that were blocked when a place was last sought for the request."""
+    congested_ranks: frozenset[Target] = frozenset()
+    """The ranks that were congested when a place was last sought for the request."""
     arrived_at: float = field(default_factory=time.monotonic)
 
     @property

@@ -45,7 +45,7 @@ OVERLOAD = Cause(
     "requests get status 429 or 503, and wait in the relay; add a replica, or let the ranks queue more requests",
 )
 LONG_WAIT_S = 30.0
-"""A longer wait in the fair queue is an overload. That lasts as long again, or each released request would end it."""
+"""A longer wait in the fair queue is an overload. The problem stays for this time too, so that it does not flap."""
 LIMIT_DETAILS: dict[RelayLimit, str] = {
     "processes": "requests are delayed for lack of CPU time; raise it if the host has idle cores",
     "max_bytes": "requests get status 503; raise it if the ranks serve and the host has the memory",
