@@ -1,6 +1,7 @@
 """From the readings of engines to the figures of a cluster, and the targets for Prometheus."""
 
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
-from yrnode.model.traffic import STEPS, ClientTraffic, Flow, NodeTraffic, RelayCounts, RelayErrors, Traffic
+from yrnode.model.traffic import STEPS, ClientTraffic, Flow, NodeTraffic, RelayCounts, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
@@ -93,7 +94,7 @@ def test_a_request_that_the_sample_proxy_sends_to_replicas_twice_counts_once():
 def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():
     history = TrafficHistory()
     for at in range(10, 7201, 10):
-        history.add_sample("g", "rank/g/0", TrafficSample(at - 11, at - 1, Flow(30, 300)))
+        history.add_sample("g", "rank/g/0", TrafficSample(at - 10, at, Flow(30, 300)))
     report = history.build_report(7260)
     assert report.groups == {}
     assert report.history["g"] == ((0, 0, 0),) * 2 + ((3, 30, 0),) * (STEPS - 2)
@@ -107,6 +108,54 @@ def test_the_rates_cover_one_minute_however_rare_the_readings_are(period_s):
         history.add_sample("g", "rank/g/0", TrafficSample(at * period_s, (at + 1) * period_s, counts))
     rates = history.sum_groups(40 * period_s)["g"].rates
     assert (rates.requests, rates.tokens) == pytest.approx((2, 5))
+
+
+def observe_busy_group(history, times):
+    """The group serves 3 requests a second. The daemon runs, and reads the engine, at these times."""
+    for earlier, now in pairwise(times):
+        history.add_sample("g", "rank/g/0", TrafficSample(earlier, now, Flow(3 * (now - earlier)), running=2))
+        history.observe_groups(["g"], ["g"], now)
+
+
+def test_a_pause_of_the_daemon_is_a_gap_and_no_peak():
+    history = TrafficHistory()
+    observe_busy_group(history, [*range(10, 92, 2), *range(210, 272, 2)])
+    steps = build_history(CLUSTER, {"a": history.build_report(270)})
+    assert [step["is_complete"] for step in steps] == [True] * 2 + [False] * 4 + [True] * 2 + [False]
+    assert {step["requests_per_s"] for step in steps[:-1]} == {3}
+
+
+def test_the_time_before_the_restart_of_one_daemon_is_a_gap_and_not_half_the_rate():
+    old, new = TrafficHistory(), TrafficHistory()
+    observe_busy_group(old, range(0, 122, 2))
+    observe_busy_group(new, range(58, 122, 2))
+    steps = build_history(CLUSTER, {"a": old.build_report(120), "b": new.build_report(120)})
+    assert [step["requests_per_s"] for step in steps if step["is_complete"]] == [6, 6]
+
+
+def test_a_dead_group_is_not_busy_and_a_removed_one_is_forgotten():
+    history = TrafficHistory()
+    observe_busy_group(history, range(0, 102, 2))
+    history.observe_groups(["g"], [], 120)
+    traffic = history.sum_groups(120)["g"]
+    assert (traffic.running, traffic.rates.requests) == (0, pytest.approx(2))
+    for now in range(122, 200, 2):
+        history.observe_groups(["g"], [], now)
+    assert history.sum_groups(200) == {}
+    history.observe_groups([], [], 200)
+    assert history.build_report(200) == NodeTraffic({}, {})
+
+
+def test_requests_that_wait_in_the_relay_for_a_rank_count_as_waiting():
+    drained = NodeTraffic(
+        {}, {}, RelayCounts(waiting=498, queued=2), holds_address=True, clients=ClientTraffic(Flow())
+    )
+    assert build_traffic(CLUSTER, {"a": drained})["clients"]["waiting"] == 500
+
+
+def test_without_an_access_log_the_status_has_the_figures_of_the_ranks_and_the_reason():
+    lines = format_traffic(a=replace(PREFILL, log_problem="router.access_log_size is 0"), b=DECODE)
+    assert lines[-2:] == ["all 1 50 0 3 4 2.1 s 20 ms 90 %", "the clients of a router.access_log_size is 0"]
 
 
 def test_a_median_beyond_the_last_bound_is_that_bound():
@@ -141,9 +190,10 @@ def test_figures_that_need_a_missing_node_are_unknown():
     assert format_traffic(a="is off", b=DECODE)[-2:] == ["all 1 50 0 2 0 - 20 ms 30 %", "a is off"]
 
 
-def add_relay(report, errors):
-    clients = ClientTraffic(Flow(requests=0.5, errors=errors.rate)) if errors else None
-    return replace(report, relay=RelayCounts(), relay_errors=errors, clients=clients)
+def add_relay(report, errors, history=()):
+    steps = tuple(Flow(errors=each) for each in history)
+    clients = None if errors is None else ClientTraffic(Flow(requests=0.5, errors=errors), steps)
+    return replace(report, relay=RelayCounts(), clients=clients)
 
 
 FAILING = NodeTraffic({"d": Traffic(Flow(1, 50, 7), 0, 0, 0)}, {"d": ((1, 50, 7),)})
@@ -153,23 +203,23 @@ DIRECT = NodeTraffic({"other": Traffic(Flow(errors=4), 0, 0, 0)}, {"other": ((0,
 @pytest.mark.parametrize(
     ("other", "row", "history"),
     [
-        (add_relay(PREFILL, RelayErrors(0)), "clients 1 50 0 ", [0]),
-        (add_relay(PREFILL, RelayErrors(2, (2, 3))), "clients 1 50 2 ", [2, 3]),
+        (add_relay(PREFILL, 0), "clients 1 50 0 ", [0]),
+        (add_relay(PREFILL, 2, (2, 3)), "clients 1 50 2 ", [2, 3]),
         (add_relay(PREFILL, None), "all 1 50 7 ", [None]),
-        (add_relay(DIRECT, RelayErrors(0)), "clients 1 50 4 ", [4]),
+        (add_relay(DIRECT, 0), "clients 1 50 4 ", [4]),
         (PREFILL, "all 1 50 7 ", [None]),
         ("is off", "all 1 50 7 ", [None]),
     ],
 )
 def test_the_total_has_the_errors_of_the_relays_unless_the_active_one_may_be_missing(other, row, history):
-    reports = {"a": other, "b": add_relay(FAILING, RelayErrors(0))}
+    reports = {"a": other, "b": add_relay(FAILING, 0)}
     assert format_traffic(**reports)[3].startswith(row)
     assert build_traffic(CLUSTER, reports)["total"]["errors_per_s"] == 7
     assert [step["error_responses_per_s"] for step in build_history(CLUSTER, reports)] == history
 
 
 def test_the_relay_with_the_virtual_ip_is_enough():
-    active = replace(add_relay(FAILING, RelayErrors(2)), holds_address=True)
+    active = replace(add_relay(FAILING, 2), holds_address=True)
     assert build_traffic(CLUSTER, {"a": "is off", "b": active})["error_responses_per_s"] == 2
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
+from aiohttp import web
 
 from tests.api.browser import CHROMIUM, chromium
 from tests.api.fake_node_handle import START, FakeNodeHandle, rank, snapshot, view
@@ -24,11 +25,10 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.pages import ROOT
 from tests.support.rank_client import core
-from tests.support.request_records import create_report, create_stream
+from tests.support.request_records import add_logged_records, create_stream
 from yrnode.api import event_streams
 from yrnode.api.server import ApiServer
 from yrnode.explain.status.cache_stats import CacheCounts
-from yrnode.explain.status.client_traffic import list_failed_requests
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
@@ -38,7 +38,6 @@ from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
 from yrnode.model.traffic import NodeTraffic
-from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.protocol.request_record import LOST, REFUSED, REJECTED, AttemptRecord
 
 pytestmark = [
@@ -47,7 +46,13 @@ pytestmark = [
 ]
 PICTURES = os.environ.get("YRNODE_TEST_PICTURES")
 HOSTILE = "</script><script>window.owned=1</script><img src=x onerror=window.owned=2>"
-VARIANTS = ((1280, "light", "en"), (390, "dark", "zh"), (1280, "dark", "zh"), (390, "light", "en"))
+VARIANTS = (
+    (1280, "light", "en"),
+    (390, "dark", "zh"),
+    (1280, "dark", "zh"),
+    (390, "light", "en"),
+    (740, "light", "en"),
+)
 
 
 async def picture(tab, name):
@@ -210,24 +215,25 @@ async def test_texts_of_the_daemon_are_not_html(node, url):
 
 
 async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, url):
-    now = time.monotonic()
+    now = time.time()
     records = []
     for step in range(100):
-        records += [create_stream(ttft_s=2 + step % 7, duration_s=2.5 + step % 7)] * (0 if 40 < step < 60 else 9)
-        node.metrics.clients.add_reports([create_report(*records)], now - 30 * (99 - step))
+        stream = create_stream(time=now - 30 * (100 - step), ttft_s=2 + step % 7, duration_s=2.5 + step % 7)
+        records += [stream] * (0 if 40 < step < 60 else 9)
     hostile = f"{HOSTILE}\r\n\x1b[2J\u202e\ud800"
     ends = [
         {"outcome": LOST, "status": 502, "code": "stream_lost", "attempts": [AttemptRecord("rank/serve/0")]},
         {"outcome": REJECTED, "status": 400, "id": "5f0c2a9be17d4c03", "attempts": [AttemptRecord("rank/serve/0")]},
         {"outcome": REFUSED, "status": 404, "id": HOSTILE, "api": f"/{hostile}", "model": hostile},
     ]
-    failed = [SampledRequest(create_stream(time=time.time() - age, **end), now) for age, end in enumerate(ends)]
-    report = NodeTraffic({}, {}, holds_address=True, failed_requests=list_failed_requests(failed))
-    node.collect_traffic = AsyncMock(return_value={"n0": node.metrics.clients.extend_report(report, now)})
+    records += [create_stream(time=now - 3 - age, ttft_s=None, **end) for age, end in enumerate(ends)]
+    report = add_logged_records(NodeTraffic({}, {}, holds_address=True), records, now)
+    node.collect_traffic = AsyncMock(return_value={"n0": report})
     async with chromium() as tab:
         await tab.go(url)
         await tab.until(has_text(".failures", "stream_lost"))
-        assert await list_texts(tab, "[data-key=per_token_s] .num") == ["peak 50 ms"]
+        assert (await list_texts(tab, "[data-key=per_token_s] .num"))[0].endswith("peak 50 ms")
+        assert "axis 0–50 ms" in await list_texts(tab, "[data-key=per_token_s] .ends span")  # noqa: RUF001
         # The time without requests interrupts the line.
         assert len(await list_texts(tab, "[data-key=first_token_s] polyline")) == 2
         assert "clients" in await list_texts(tab, ".traffic td")
@@ -238,6 +244,10 @@ async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, 
         await pictures(tab, "requests")
         await choose_language(tab, "zh")
         await tab.until(f"{has_text('.failures', '请求丢失')} && {has_text('.traffic h3', '请求耗时')}")
+        # A request that fails removes nothing.
+        node.collect_traffic.side_effect = web.HTTPServiceUnavailable()
+        await tab.until("document.querySelector('.outdated .failures') && document.querySelector('.outdated .url')")
+        tab.errors[:] = [error for error in tab.errors if "503" not in error]
         assert [e for e in tab.errors if "favicon" not in e] == []
 
 
@@ -451,6 +461,33 @@ async def test_an_advice_links_to_its_section_of_the_runbook(node, url):
         await tab.run("document.querySelector('.advice a').click()")
         await tab.until(has_text("h2:target", "YrnodePausedForLong"))
         assert await list_texts(tab, "h2:target + p strong") == ["含义"]
+        await tab.size(390, 800)
+        assert await tab.run("document.documentElement.scrollWidth") <= 390
+
+
+async def test_the_focus_stays_when_an_incident_above_it_disappears(node, url):
+    node.state = create_restart()
+    async with chromium() as tab:
+        await tab.go(url)
+        await tab.until("document.querySelector('.incident') && document.querySelector('[data-window]')")
+        await tab.run("document.querySelector('[data-window]').focus()")
+        node.state = snapshot()
+        await tab.until("!document.querySelector('.incident')")
+        assert await tab.run("document.activeElement.dataset.window") == "3600"
+
+
+async def test_a_hidden_tab_keeps_no_stream_and_its_title_stays_current(node, url):
+    hide = "Object.defineProperty(document, 'hidden', {{value: {}, configurable: true}});"
+    hide += "document.dispatchEvent(new Event('visibilitychange'))"
+    async with chromium() as tab:
+        await tab.go(url)
+        await tab.until(has_headline("serving"))
+        await tab.run(hide.format("true"))
+        node.state = create_restart()
+        await tab.until("document.title.startsWith('NOT SERVING')")
+        assert await tab.run(has_headline("serving"))
+        await tab.run(hide.format("false"))
+        await tab.until(has_headline("not-serving"))
 
 
 @pytest.fixture(scope="module")

@@ -58,5 +58,5 @@ async def _scrape(state, certificate):
     metrics.observe_restarts([RestartStep("ready", 1.0, "serve")], state)
     for count in (1, 2):
         metrics.cache_history.add_sample(R0, "r1", CacheCounts(8 * count, count, 4 * count, count), 990.0 + count)
-    metrics.clients.add_reports([create_report(create_stream())], 990.0)
+    metrics.observe_relay([create_report(create_stream())])
     return metrics.render().decode()

@@ -13,12 +13,12 @@ from yrnode.node.routing import replica_watch
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.published_health import build_health
 from yrnode.policy.routing.avoidance import MIN_HOLD_S
-from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
-from yrnode.policy.routing.rejecting_replicas import MIN_PROOF, MIN_SUCCESSES, QUIET_S
-from yrnode.policy.routing.rejections import ADAPTERS, RANK_ERROR, UNACKNOWLEDGED
+from yrnode.policy.routing.failing_ranks import MIN_SUCCESSES, QUIET_S
+from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, RunningRequests, SampledRequest
+from yrnode.policy.routing.rejections import ADAPTERS, MIN_PROOF, RANK_ERROR
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.protocol.error_kinds import ABORTED
-from yrnode.relay.protocol.request_record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
 
 BLUE, GREEN = "rank/blue/0", "rank/green/0"
 TOOLS = {"groups.green.args.enable-auto-tool-choice": True, "groups.green.args.tool-call-parser": "hermes"}
@@ -148,11 +148,90 @@ async def test_server_errors_that_a_sibling_does_not_have(monkeypatch, pause_s, 
 async def test_a_path_that_drops_requests_is_named_whatever_the_settings_and_the_node_show(monkeypatch):
     replicas = WatchedReplicas(monkeypatch, SHORT)
     for _ in range(MIN_PROOF):
-        replicas.add([replicas.create_attempt(BLUE, UNACKNOWLEDGED, 0), replicas.create_attempt(GREEN)], 1)
+        replicas.add([replicas.create_attempt(BLUE, "unacknowledged", 0), replicas.create_attempt(GREEN)], 1)
         replicas.now += 1
     assert await replicas.observe() == ([BLUE], [])
     [problem] = replicas.state.problems["requests"].values()
     assert "check the network and its MTU" in str(problem.cause)
+
+
+def serve(replicas, times, *, failing, outcome="reset", every=2, pairs=((BLUE, ""), (GREEN, ""))):
+    """Each pair of decode and prefill gets a request a second. One with a failing rank loses some of them."""
+    for number in range(times):
+        replicas.now += 1
+        for rank, prefill in pairs:
+            is_lost = number % every == 0 and not {rank, prefill}.isdisjoint(failing)
+            attempt = replace(replicas.create_attempt(rank, outcome if is_lost else COMPLETED), prefill=prefill)
+            fields = {"outcome": LOST if is_lost else COMPLETED, "conversation": 1 + next(replicas._numbers)}
+            record = RequestRecord("id", replicas.now, "127.0.0.1", attempts=[attempt], **fields)
+            replicas.watch.requests.add([SampledRequest(record, replicas.now)], replicas.now)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "reason"),
+    [
+        (RANK_ERROR, "rejecting-replica"),
+        *((name, "poor-responses") for name in ("reset", "stuck", "undelivered", "idle_timeout", "gateway_timeout")),
+    ],
+)
+@pytest.mark.parametrize("edits", [{}, SHORT], ids=["equal", "different"])
+async def test_a_few_lost_requests_on_one_rank_are_a_problem_whatever_the_error(monkeypatch, outcome, reason, edits):
+    replicas = WatchedReplicas(monkeypatch, edits)
+    serve(replicas, 8, failing=[BLUE], outcome=outcome)
+    assert await replicas.observe() == ([], [])
+    serve(replicas, 2, failing=[BLUE], outcome=outcome)
+    assert await replicas.observe() == ([BLUE], [])
+    [problem] = replicas.state.problems["requests"].values()
+    assert (problem.cause.reason, BLUE in problem.cause.message) == (reason, True)
+
+
+@pytest.mark.parametrize(("failing", "outcome"), [([BLUE, GREEN], "reset"), ([BLUE], "busy"), ([BLUE], "preempted")])
+async def test_failures_of_all_ranks_and_a_lack_of_room_blame_no_rank(monkeypatch, failing, outcome):
+    replicas = WatchedReplicas(monkeypatch)
+    serve(replicas, 60, failing=failing, outcome=outcome)
+    assert await replicas.observe() == ([], [])
+
+
+async def test_a_sibling_with_few_requests_proves_no_rare_error(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch)
+    serve(replicas, 200, failing=[BLUE], every=30, pairs=[(BLUE, "")])
+    serve(replicas, 10, failing=[], pairs=[(GREEN, "")])
+    assert await replicas.observe() == ([], [])
+    serve(replicas, 190, failing=[], pairs=[(GREEN, "")])
+    serve(replicas, 1, failing=[BLUE])
+    assert await replicas.observe() == ([BLUE], [])
+
+
+@pytest.mark.parametrize("failing", ["rank/blue/0", "rank/blue/2"])
+async def test_with_two_stages_the_rank_that_all_failures_share_is_named(monkeypatch, failing):
+    replicas = WatchedReplicas(monkeypatch)
+    pairs = [(f"rank/blue/{decode}", f"rank/blue/{prefill}") for decode in (0, 1) for prefill in (2, 3)]
+    serve(replicas, 20, failing=[failing], outcome=RANK_ERROR, pairs=pairs)
+    assert await replicas.observe() == ([failing], [])
+
+
+@pytest.mark.parametrize(
+    ("is_overtaken", "size", "avoided"),
+    [
+        (True, 1000, [BLUE]),
+        pytest.param(False, 1000, [], id="busy"),
+        pytest.param(True, 10**6, [], id="long prompts"),
+    ],
+)
+async def test_open_streams_without_an_event_stall_only_on_a_working_rank(monkeypatch, is_overtaken, size, avoided):
+    replicas = WatchedReplicas(monkeypatch)
+
+    def create_stream(rank, age_s, size, **fields):
+        attempts = [replace(replicas.create_attempt(rank), **fields)]
+        fields = {"is_stream": True, "size": size, "conversation": 1 + age_s, "outcome": attempts[0].outcome}
+        record = RequestRecord("id", replicas.now - age_s, "127.0.0.1", attempts=attempts, **fields)
+        return SampledRequest(record, replicas.now)
+
+    ranks = [GREEN] * 10 + [BLUE] * is_overtaken
+    replicas.watch.requests.add([create_stream(rank, 20, 1000, ttft_s=0.5) for rank in ranks], replicas.now)
+    silent = (create_stream(BLUE, age, size, outcome=CANCELLED, duration_s=age) for age in range(40, 40 + MIN_PROOF))
+    replicas.watch.requests.running = RunningRequests(silent=tuple(silent))
+    assert await replicas.observe() == (avoided, [])
 
 
 async def test_a_rollout_that_lowers_a_limit_blames_none(monkeypatch):

@@ -96,11 +96,6 @@ def cut_to(tokens, finish_reason):
     return spoil
 
 
-def break_every_second(record):
-    if int(record.time * 1000) % 2:
-        record.attempts[0].outcome = "reset"
-
-
 def add_plain_requests(cluster):
     cluster.add_arrivals(4, lambda: cluster.create_prompt(1000, tokens=40, is_stream=False))
 
@@ -118,7 +113,6 @@ def add_plain_requests(cluster):
         (add_mixed, {"spoil": cut_to(0, "stop")}, Flaw.EMPTY, 60),
         (add_mixed, {"spoil": cut_to(5, "length")}, Flaw.TRUNCATED, 60),
         (add_mixed, {"spoil": cut_to(5, "stop")}, Flaw.SHORTER, 60),
-        (add_mixed, {"spoil": break_every_second}, Flaw.BROKEN, 90),
     ],
 )
 def test_a_faulty_replica_is_found_after_a_healthy_past(add_traffic, fault, flaw, limit_s):

@@ -62,7 +62,7 @@ async def losing_nothing(node):
 
 
 async def assert_that_the_records_are_shown(node, earlier_streams):
-    """The histograms count from the start of the relay, and the rates from that of the daemon."""
+    """The histograms count from the start of the relay, and the rates come from its access log."""
 
     def read_traffic():
         return json.loads(node.get("/traffic")[1])

@@ -15,7 +15,6 @@ from tests.support.request_records import create_stream
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from tests.support.waiting import until
 from yrnode.cli.request_search import RequestQuery, search_log
-from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.fake_vllm.replies import DONE
 from yrnode.injected.middleware import journal, marks, switch
 from yrnode.injected.middleware.token_meter import MeteredResponse, TokenMeter
@@ -251,9 +250,8 @@ async def test_the_metrics_have_1000_keys_from_two_processes_and_never_decrease(
     async def scrape():
         reports = await relay.publish()
         assert all(report["usage"] for report in reports)
-        history, gauges = ClientHistory(), Gauges("n0")
-        history.add_reports(reports, 0.0)
-        gauges.set_usage(history.list_usage())
+        gauges = Gauges("n0")
+        gauges.set_usage(join_rows([report["usage"] for report in reports]))
         samples = [sample for family in gauges.list_families() for sample in family.samples]
         assert {sample.labels["key"] for sample in samples} == set(keys.values())
         return Counter((sample.name, sample.labels.get("type"), sample.value) for sample in samples)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from yrnode.explain.status.logged_traffic import LoggedTraffic
 from yrnode.relay.protocol.latencies import LatencyTotals
 from yrnode.relay.protocol.request_record import COMPLETED, RequestRecord
 
@@ -34,9 +35,16 @@ def create_report(*records, cpu_s=1.0):
     return {
         "counts": {},
         "convictions": [],
-        "errors": sum(record.is_error for record in records),
         "buffered_bytes": 0,
         "cpu_s": cpu_s,
         "refusals": {},
         "latencies": latencies.build_report(),
     }
+
+
+def add_logged_records(report, records, now):
+    """Return a node's report with these records in its access log."""
+    traffic = LoggedTraffic()
+    traffic.add_records(records, now)
+    failures = {"failed_count": traffic.count_failures(), "failed_requests": traffic.list_failures()}
+    return replace(report, clients=traffic.sum_traffic(now), **failures)

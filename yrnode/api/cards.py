@@ -102,7 +102,8 @@ class CardWriter:
     def write_repetition(self, repetition: RepetitionJson, now: str) -> CardJson:
         lines = self.list_patterns(repetition)
         if self.for_page:
-            title = self._choose("{0} has failed repeatedly", "{0} 反复发生故障").format(repetition["target"])
+            names = self._join_names(_list_failed(repetition))
+            title = self._choose(f"{_describe_failed(repetition)} repeatedly", f"{names} 反复发生故障")
             first = _create_line("fact", "", self._choose("since", "开始时间"), repetition["first_at"])
             label = self._choose("last failure", "上次失败")
             lines += [first, _create_line("since", repetition["incidents"][-1], label, repetition["last_at"])]
@@ -257,11 +258,15 @@ def _list_commands(source: AdviceJson | NoticeJson) -> list[CardLineJson]:
 
 
 def _describe_failed(repetition: RepetitionJson) -> str:
-    """Name what has failed repeatedly.
+    names = _list_failed(repetition)
+    return f"{shorten_names(names)} {'have' if len(names) > 1 else 'has'} failed"
+
+
+def _list_failed(repetition: RepetitionJson) -> list[str]:
+    """List what has failed repeatedly.
 
     The incidents of replicas are compared together, and each has the name of its group.
     """
     target = repetition["target"]
     origins = sorted({name.partition("/")[0] for name in repetition["incidents"]})
-    is_shared = target in origins and len(origins) > 1
-    return f"{shorten_names(origins)} have failed" if is_shared else f"{target} has failed"
+    return origins if target in origins else [target]

@@ -92,17 +92,20 @@ _ONLY_ON_NODES = ("unapplied", "unused")
 """The notices whose commands do harm on any other node, or show another file."""
 
 
-def list_config_notices(config: ConfigJson, node: str, apply_command: str) -> list[NoticeJson]:
+def list_config_notices(
+    config: ConfigJson, node: str, apply_command: str, *, runs_rollout: bool = False
+) -> list[NoticeJson]:
     """Return the notices about the configuration, in the order of their kinds.
 
-    `node`: this one. `apply_command`: how a correction of the file begins here.
+    `node`: this one. `apply_command`: how a correction of the file begins here. `runs_rollout`: on any node.
     """
+    is_rolling = runs_rollout or any(map(_is_rolling_out, config["targets"]))
     # Nodes of a target with the same text share a notice.
     found = (
         *_list_node_notices(config),
         _describe_images(config),
         *_list_spare_notices(config["spares"]),
-        *(_describe_target(target, config) for target in config["targets"]),
+        *(_describe_target(target, config, is_rolling=is_rolling) for target in config["targets"]),
     )
     notices = {notice["text"]: notice for notice in found if notice}
     for notice in notices.values():
@@ -195,7 +198,13 @@ def _list_spare_notices(spares: SparesJson) -> Iterator[NoticeJson]:
         yield _create_notice("replaced", {"spare": successor}, [], [node])
 
 
-def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | None:
+def _is_rolling_out(target: TargetJson) -> bool:
+    """Whether the target is draining for a rollout, or is starting with its new revision."""
+    is_updated = target["progress"] == "starting" and target["good"] not in (None, target["revision"])
+    return (is_updated or target["progress"] == "requested") and not target["fenced_nodes"]
+
+
+def _describe_target(target: TargetJson, config: ConfigJson, *, is_rolling: bool) -> NoticeJson | None:
     values = {"target": target["name"], "running": target["revision"], "current": config["revision"]}
     is_stopped = target["progress"] == "stopped" and not target["node"] and target["name"] != ROUTER
     if not target["pending"]:
@@ -234,8 +243,7 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
     rejection = target["rejection"] if _ROLLOUT in NOTICES[kind] else ""
     notice = _create_notice(kind, values, [*filter(None, (reason, rejection)), *changes])
     # A second rollout at the same time could stop the last replica.
-    must_wait = any(other["progress"] == "requested" and not other["fenced_nodes"] for other in config["targets"])
-    if rejection or must_wait:
+    if rejection or is_rolling:
         notice["commands"] = [command for command in notice["commands"] if command != rollout]
     if notice["omitted"]:
         notice["commands"].insert(0, f"yrnode config diff {target['revision']}")

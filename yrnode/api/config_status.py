@@ -78,7 +78,9 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         "spares": _build_spares_status(snapshot),
         "notices": [],
     }
-    config["notices"] = list_config_notices(config, snapshot.node_name, choose_apply_command(snapshot))
+    runs_rollout = any(node.health.runs_rollout for node in snapshot.cluster.nodes.values())
+    apply_command = choose_apply_command(snapshot)
+    config["notices"] = list_config_notices(config, snapshot.node_name, apply_command, runs_rollout=runs_rollout)
     if revisions.of_router and revisions.of_router.has_bare_proxy:
         config["notices"].append(describe_bare_proxy())
     config["notices"] += describe_replaced_mounts(find_replaced_mounts(snapshot))
@@ -88,7 +90,7 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     if snapshot.settings.only_exits:
         config["notices"].append(describe_only_exits())
     if snapshot.lossy_etcd_members:
-        config["notices"].append(describe_lossy_etcd(snapshot.lossy_etcd_members, choose_apply_command(snapshot)))
+        config["notices"].append(describe_lossy_etcd(snapshot.lossy_etcd_members, apply_command))
     rendered = revisions.rendered.get(revisions.current)
     if rendered and rendered.is_etcd_open:
         config["notices"].append(describe_open_etcd(is_external=not rendered.list_nodes(ETCD_COMPONENT)))

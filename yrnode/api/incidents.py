@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from yrnode.api.availability import build_single_points
 from yrnode.api.starts import list_incident_starts
 from yrnode.api.timestamps import WallClock, format_timestamp
+from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents import history, outlook
 from yrnode.explain.incidents.commands import place_commands
 from yrnode.explain.incidents.culprit import describe_culprits
@@ -28,7 +29,7 @@ from yrnode.model.repetition import Repetition
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
-from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record
 
 if TYPE_CHECKING:
     from yrnode.interface.incidents import (
@@ -102,11 +103,17 @@ def _build_headline(overview: Overview, snapshot: Snapshot, clock: WallClock) ->
     is_undisturbed = not overview.incidents and not any(problem.blocks for problem in overview.problems)
     may_start = headline.state in (ServingState.STARTING, ServingState.NOT_SERVING) and is_undisturbed
     remaining_s = estimate_remaining_time(snapshot) if may_start else None
-    notes = [f"expected ready in about {format_time_span(max(1, remaining_s))}"] if remaining_s else []
-    notes += [f"healing of {name} paused for {format_time_span(snapshot.now - at)}" for name, at in pauses.items()]
+    is_impaired = headline.state in (ServingState.NOT_SERVING, ServingState.REDUCED)
+    is_planned = is_impaired and observe_serving(overview, snapshot).is_planned
+    notes = ["planned"] if is_planned and headline.state is ServingState.NOT_SERVING else []
+    notes += [f"expected ready in about {format_time_span(max(1, remaining_s))}"] if remaining_s else []
+    for name, at in pauses.items():
+        target = "all components" if name == ALL_TARGETS else name
+        notes.append(f"healing of {target} paused for {format_time_span(snapshot.now - at)}")
     return {
         "state": headline.state.value,
         "headline": "; ".join((describe_headline(headline, snapshot.now), *notes)),
+        "is_planned": is_planned,
         "since": None if headline.since is None else clock.format(headline.since),
         "parts": {
             name: {"state": part.condition.value, "detail": part.detail} for name, part in headline.parts.items()
@@ -229,6 +236,7 @@ def _build_nodes(overview: Overview, snapshot: Snapshot) -> dict[str, NodeJson]:
     return {
         node: {
             "state": _get_node_state(node, snapshot),
+            "is_stopped": node in snapshot.operator_requests and snapshot.operator_requests[node].stops_target,
             "phases": {group: nodes[node] for group, nodes in phases.items() if node in nodes},
             "problems": list(dict.fromkeys(problems.get(node, ()))),
         }

@@ -215,6 +215,8 @@ async def _get_routerz(request: web.Request) -> web.Response:
 
 async def _get_status(request: web.Request) -> web.Response:
     node = request.app[NODE]
+    if parse_number(request, "rollout") and is_control_socket(request):
+        node.record_rollout()
     reports = await node.collect_traffic() if parse_number(request, "traffic") else {}
 
     def build_response() -> web.Response:
@@ -235,9 +237,12 @@ async def _get_traffic(request: web.Request) -> web.Response:
     def build_response() -> web.Response:
         cluster = request.app[NODE].get_running_cluster()
         history = traffic.build_history(cluster, reports)
-        failed = traffic.build_failed_requests(reports)
+        failed = {
+            "failed_count": traffic.count_failed_requests(reports),
+            "failed_requests": traffic.build_failed_requests(reports),
+        }
         figures = traffic.build_traffic(cluster, reports)
-        return web.json_response({**figures, "history": history, "failed_requests": failed})
+        return web.json_response({**figures, "history": history, **failed})
 
     return await request.app[LIMITS].run_in_turn(build_response)
 
@@ -435,7 +440,10 @@ READ_ROUTES = {
         "the state of the cluster, and what runs on this node",
         _get_status,
         "status.StatusJson",
-        {"traffic": Annotated[_Number, Doc("1 adds the key `traffic`, which queries the other nodes")]},
+        {
+            "traffic": Annotated[_Number, Doc("1 adds the key `traffic`, which queries the other nodes")],
+            "rollout": Annotated[_Number, Doc("1 on the control socket marks `yrnode rollout` as running for 3 s")],
+        },
     ),
     "GET /traffic": Route(
         "the requests of clients on all nodes, now and in the last hour", _get_traffic, "traffic.TrafficHistoryJson"

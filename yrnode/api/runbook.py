@@ -9,7 +9,8 @@ FILES = {"en": "docs/runbook.md", "zh": "docs/runbook.zh.md"}
 CONTENT_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _STYLE = (
     ":root {color-scheme: light dark} body {font: 15px/1.5 system-ui, sans-serif; max-width: 56rem; margin: auto;"
-    "padding: 1rem} table {border-collapse: collapse} td, th {border: 1px solid #8886; padding: .3rem .6rem}"
+    "padding: 1rem; overflow-wrap: anywhere}"
+    "table {border-collapse: collapse} td, th {border: 1px solid #8886; padding: .3rem .6rem}"
     "code, pre {background: #8882} pre {overflow: auto} pre code {background: none} :target {background: #fc04}"
 )
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from yrnode.api.timestamps import format_timestamp
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.routed_groups import list_answering_groups, list_encoders
 from yrnode.config.served_models import collect_served_names
+from yrnode.explain.status.logged_traffic import select_failed_requests
 from yrnode.model.grouping import group_pairs
 from yrnode.model.npu import NodeNpus
 from yrnode.model.traffic import (
@@ -19,9 +20,7 @@ from yrnode.model.traffic import (
     ClientTraffic,
     Flow,
     NodeTraffic,
-    RelayErrors,
     Traffic,
-    select_failed_requests,
     sum_open_requests,
     sum_traffic,
 )
@@ -40,7 +39,6 @@ if TYPE_CHECKING:
         TrafficStepJson,
     )
 
-T = TypeVar("T")
 Reports = Mapping[str, NodeTraffic | str]
 """Each node's report, or why there is none."""
 
@@ -73,18 +71,19 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         routed = layout.list_router_groups(cluster)
         for figures in (total, *(groups[name] for name in groups if name in routed)):
             figures["first_token_s"] = None
-    errors = _list_error_responses(cluster, reports)
-    clients = [part.rates for part in _list_client_traffic(cluster, reports)]
-    queued = sum(report.relay.queued for report in _list_known(reports) if report.relay)
+    clients = _sum_clients(cluster, reports)
+    held = sum(report.relay.waiting + report.relay.queued for report in _list_known(reports) if report.relay)
+    known = {node: report for node, report in reports.items() if not isinstance(report, str)}
     return {
         "endpoints": list(_list_endpoints(cluster)),
         "window_s": WINDOW_S,
         "total": total,
         "groups": groups,
-        "clients": _build_client_figures(sum(clients, Flow()), total, queued) if clients else None,
-        "error_responses_per_s": _round(sum(part.rate for part in errors)) if errors else None,
+        "clients": _build_client_figures(clients, total, held) if clients else None,
+        "error_responses_per_s": _round(clients.errors) if clients else None,
         "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
+        "missing_logs": {node: report.log_problem for node, report in known.items() if report.log_problem},
     }
 
 
@@ -110,36 +109,25 @@ def build_relays(reports: Reports) -> Relays:
     return {node: cast("RelayCountsJson", asdict(counts)) for node, counts in known if counts}
 
 
-def _list_error_responses(cluster: Cluster, reports: Reports) -> list[RelayErrors]:
-    """Return the errors of each relay, and of each group that clients call directly."""
-    parts = _read_relays(cluster, reports, lambda report: report.relay_errors)
-    if not parts:
-        return []
-    for name, report in _list_direct_groups(cluster, reports):
-        history = tuple(errors for _, _, errors in report.history.get(name, ()))
-        parts.append(RelayErrors(report.groups[name].rates.errors, history))
-    return parts
-
-
-def _list_client_traffic(cluster: Cluster, reports: Reports) -> list[ClientTraffic]:
-    """Return that of each relay, and the present one of each group that clients call directly."""
-    parts = _read_relays(cluster, reports, lambda report: report.clients)
-    if not parts:
-        return []
+def _sum_clients(cluster: Cluster, reports: Reports) -> Flow | None:
+    """Add the rates of each relay, and of each group that clients call directly."""
+    if not (relays := _list_relay_clients(cluster, reports)):
+        return None
+    total = sum((part.rates for part in relays), Flow())
     for name, report in _list_direct_groups(cluster, reports):
         rates = report.groups[name].rates
         # During a rollout, another node may run a group that this one does not know.
         is_earlier_stage = name in cluster.groups and list_later_groups(cluster, name)
-        parts.append(ClientTraffic(Flow(errors=rates.errors) if is_earlier_stage else rates))
-    return parts
+        total += Flow(errors=rates.errors) if is_earlier_stage else rates
+    return total
 
 
-def _read_relays(cluster: Cluster, reports: Reports, read: Callable[[NodeTraffic], T | None]) -> list[T]:
-    """Return a part of each relay's report. Empty if a relay that may have clients has not reported that part."""
+def _list_relay_clients(cluster: Cluster, reports: Reports) -> list[ClientTraffic]:
+    """Return the traffic of each relay. Empty if a relay that may have clients has not reported it."""
     known = list(_list_known(reports))
-    parts = [part for report in known if (part := read(report))]
+    parts = [report.clients for report in known if report.clients]
     has_all = cluster.router is not None and len(parts) >= len(cluster.router.all_nodes)
-    has_active = any(report.holds_address and read(report) for report in known)
+    has_active = any(report.holds_address and report.clients for report in known)
     return parts if has_all or has_active else []
 
 
@@ -184,10 +172,11 @@ def _build_figures(traffic: Traffic | None, rates: Flow | None) -> TrafficFigure
     }
 
 
-def _build_client_figures(rates: Flow, total: TrafficFiguresJson, queued: int) -> TrafficFiguresJson:
+def _build_client_figures(rates: Flow, total: TrafficFiguresJson, held: int) -> TrafficFiguresJson:
     """Combine the relays' figures about clients with those of the ranks.
 
     A relay times the tokens only of streams, and does not always see their number. The ranks give the rest.
+    `held`: the requests that wait in the relays.
     """
     first_token_s = rates.estimate_first_token_s()
     if first_token_s is None and total["first_token_s"] is not None:
@@ -197,7 +186,7 @@ def _build_client_figures(rates: Flow, total: TrafficFiguresJson, queued: int) -
         **total,
         "requests_per_s": _round(rates.requests),
         "errors_per_s": _round(rates.errors),
-        "waiting": (total["waiting"] or 0) + queued if queued else total["waiting"],
+        "waiting": (total["waiting"] or 0) + held if held else total["waiting"],
         "first_token_s": _round(first_token_s),
         "per_token_s": _round(rates.mean_token_gap_s) if rates.token_gaps else total["per_token_s"],
     }
@@ -225,27 +214,40 @@ def _list_endpoints(cluster: Cluster) -> Iterator[EndpointJson]:
 def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
     earlier = {name for name in cluster.groups if list_later_groups(cluster, name)}
     series = [steps for r in _list_known(reports) for name, steps in r.history.items() if name not in earlier]
-    responses = [part.history for part in _list_error_responses(cluster, reports)]
-    clients = [part.history for part in _list_client_traffic(cluster, reports)]
+    unmeasured = {index for report in _list_known(reports) for index in report.unmeasured_steps}
+    relays = _list_relay_clients(cluster, reports)
+    unlogged = {index for part in relays for index in part.unlogged_steps}
+    direct = [(name, report.history.get(name, ())) for name, report in _list_direct_groups(cluster, reports)]
     history: list[TrafficStepJson] = []
-    for index in range(max(map(len, (*series, *responses)), default=0)):
-        parts = [steps[index] for steps in series if index < len(steps)] or [(0.0, 0.0, 0.0)]
-        requests, tokens, errors = (round(sum(values), 4) for values in zip(*parts, strict=True))
-        error_responses = sum(steps[index] for steps in responses if index < len(steps))
-        relayed = sum((steps[index] for steps in clients if index < len(steps)), Flow())
+    for index in range(max(map(len, (*series, *(part.history for part in relays))), default=0)):
+        parts = [steps[index] for steps in series if index < len(steps)]
+        requests, tokens, errors = (round(sum(values), 4) for values in zip((0.0,) * 3, *parts, strict=True))
+        is_logged = bool(relays) and index not in unlogged
+        relayed = sum((part.history[index] for part in relays if is_logged and index < len(part.history)), Flow())
+        clients = relayed
+        for name, steps in direct:
+            for own_requests, _, own_errors in steps[index : index + 1]:
+                clients += Flow(0.0 if name in earlier else own_requests, errors=own_errors)
         history.append(
             {
                 "age_s": (index + 1) * STEP_S,
                 "requests_per_s": requests,
                 "tokens_per_s": tokens,
                 "errors_per_s": errors,
-                "error_responses_per_s": _round(error_responses) if responses else None,
+                "is_complete": bool(parts) and index not in unmeasured,
+                "responses_per_s": _round(clients.requests) if is_logged else None,
+                "error_responses_per_s": _round(clients.errors) if is_logged else None,
                 "first_token_s": _round(relayed.estimate_first_token_s()),
                 "per_token_s": _round(relayed.mean_token_gap_s),
                 "duration_s": _round(relayed.duration_s / relayed.requests) if relayed.requests else None,
             }
         )
     return history
+
+
+def count_failed_requests(reports: Reports) -> int:
+    # Delete in 0.8.0: the length, for a daemon of 0.6.0, which sends no count.
+    return sum(max(report.failed_count, len(report.failed_requests)) for report in _list_known(reports))
 
 
 def build_failed_requests(reports: Reports) -> list[FailedRequestJson]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.api.cards import CardWriter, select_lines
 from yrnode.api.chinese_cards import ChineseCardWriter
+from yrnode.api.chinese_messages import MESSAGES_ZH
 from yrnode.api.runbook import make_anchor
 from yrnode.api.timestamps import format_timestamp
 from yrnode.explain.incidents import chinese
@@ -35,6 +36,7 @@ _WEB = Path(__file__).parent / "web"
 _SCRIPTS = (
     "words.js",
     "dom.js",
+    "messages.js",
     "draw.js",
     "cards.js",
     "cluster.js",
@@ -69,6 +71,7 @@ def _build_script() -> str:
     tables = {
         "PHRASES": {event_type.value: event_type.phrase for event_type in EventType},
         "WORDS_ZH": chinese.WORDS_ZH,
+        "MESSAGES_ZH": MESSAGES_ZH,
     }
     constants = "".join(f"const {name} = {json.dumps(t, ensure_ascii=False)};\n" for name, t in tables.items())
     scripts = "".join(map(_read_asset, _SCRIPTS))
@@ -126,7 +129,7 @@ def _render_snapshot(status: StatusJson, incidents: Sequence[IncidentFactsJson],
         for i in incidents[:MAX_PAST_INCIDENTS]
     }
     lines = (
-        f'<div class="card head {_LEVELS.get(headline["state"], "wait")}">',
+        f'<div class="card head {"wait" if headline["is_planned"] else _LEVELS.get(headline["state"], "wait")}">',
         f'<p class="title"><strong>{escape(headline["headline"])}</strong></p></div>',
         f'<p class="soft">as of {_format_time(status["at"])}, yrnode {escape(status["version"])}</p>',
         *map(_render_card, _list_cards(status, _WRITERS["en"])),

@@ -69,8 +69,8 @@ def validate_arguments(args: argparse.Namespace) -> None:
         raise UsageError(f"--nodes {args.nodes}: use a number from 1 to {MAX_NODES}")
     if args.model and args.nodes > 1:
         raise UsageError("--model runs on one node; remove --nodes")
-    if args.relay and (args.model or args.once or args.nodes > 1):
-        raise UsageError("--relay runs without --model, --nodes and --once; remove one of them")
+    if args.relay and (args.model or args.once):
+        raise UsageError("--relay runs without --model and --once; remove one of them")
     if args.extra and not args.model and not args.hub_model:
         raise UsageError("flags for vllm serve need --model or --hub-model")
     if args.model and not Path(args.model).is_dir():
@@ -220,15 +220,17 @@ def _find_program() -> Sequence[str]:
 
 def _show_stream(stack: DemoStack) -> list[str]:
     """Show a stream that survives its rank, and return the lines that were printed."""
-    (status,) = _wait_until_ready(stack, time.monotonic() + READY_TIMEOUT_S).values()
-    if not status["ready"]:
+    timeout_s = READY_TIMEOUT_S + READY_TIMEOUT_PER_NODE_S * len(stack.daemons)
+    statuses = list(_wait_until_ready(stack, time.monotonic() + timeout_s).values())
+    if not all(status["ready"] for status in statuses):
         return []
 
-    ranks = [read_process(part["pid"]) for name, part in status["components"].items() if name.startswith("rank/")]
+    components = (item for status in statuses for item in status["components"].items())
+    ranks = [read_process(part["pid"]) for name, part in components if name.startswith("rank/")]
     kill_ranks = partial(signal_processes, filter(None, ranks), signal.SIGKILL)
     text = ""
     try:
-        for part in stream_through_kill(f"{status['router']['url']}/v1", kill_ranks):
+        for part in stream_through_kill(f"{statuses[0]['router']['url']}/v1", kill_ranks):
             print(part, end="", flush=True)
             text += part
     finally:

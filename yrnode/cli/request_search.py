@@ -2,30 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import heapq
 import math
-import os
 import re
-import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-from http import HTTPStatus
-from itertools import chain, takewhile
 from pathlib import Path
-from typing import BinaryIO
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedRequest, RequestSummary
-from yrnode.process.paths import open_regular
-from yrnode.relay.protocol.access_log import FIRST_LINE_FILE, MISSED_KEY, MissedLines, hash_line, list_log_files
+from yrnode.process.access_log_reader import find_beginning, open_log, parse_line, read_lines, read_missed
 from yrnode.relay.protocol.request_id import shorten_id
-from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, rate_failure
 from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
 
-MAX_LINE_BYTES = 1 << 20
 MIN_NODE_CLIENTS = 1000
 """A node's summary may list at least this many clients.
 
@@ -33,8 +24,6 @@ The busiest client of the cluster need not be the busiest at any relay.
 """
 _TRIMMED_AFTER = 1000
 _LINE = TypeAdapter(LoggedRequest)
-_MISSED = re.compile(rb',"%s":(\[[^]"]*\])\}$' % MISSED_KEY.encode())
-_MISSED_LINES = TypeAdapter(MissedLines)
 
 
 @dataclass(frozen=True)
@@ -68,15 +57,14 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     gaps = []
     # Only lines with this part of the query are parsed. Neither JSON nor the short form of an ID changes it.
     needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client), key=len).encode()
-    with contextlib.ExitStack() as stack:
-        files = _open_files(directory, stack)
-        if (beginning := _find_beginning(directory, files)) is not None:
+    with open_log(directory) as files:
+        if (beginning := find_beginning(directory, files)) is not None:
             gaps.append(LogGap(node, 0.0, beginning, "its older lines were rotated out or removed"))
-        for line in _read_lines(files, query.since):
-            if line.endswith(b"]}\n") and (missed := _read_missed(line)):
+        for line in read_lines(files, query.since):
+            if missed := read_missed(line):
                 reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
                 gaps.append(LogGap(node, missed.since, missed.until, reason))
-            if needle in line and (request := _parse_line(line)) and query.matches(request):
+            if needle in line and (request := parse_line(_LINE, line)) and query.matches(request):
                 request.node = node
                 builder.add_request(request)
     builder.add_summary(RequestSummary(gaps=_clip_gaps(gaps, query)))
@@ -99,63 +87,6 @@ def join_summaries(summaries: Iterable[RequestSummary], limit: int, min_clients:
 def _name_key(request: LoggedRequest | ClientUsage) -> str:
     """Return the name under which a key is summed. A line of 0.6.0 has only a position, and no name has a space."""
     return request.key_name or (f"key {request.key}" if request.key else "")
-
-
-def _open_files(directory: Path, stack: contextlib.ExitStack) -> list[BinaryIO | None]:
-    """Open all files at once, so that a rotation during the search neither hides nor repeats one.
-
-    The newest comes first, and a missing one is None.
-    """
-    files: dict[object, BinaryIO | None] = {}
-    for path in list_log_files(directory):
-        try:
-            file = stack.enter_context(open_regular(path))
-        except FileNotFoundError:
-            files[path] = None
-        else:
-            files[os.fstat(file.fileno()).st_ino] = file
-    return list(files.values())
-
-
-def _read_lines(files: Iterable[BinaryIO | None], since: float) -> Iterator[bytes]:
-    for file in files:
-        # A file's time may lag behind the clock, or be rounded down.
-        if file and os.fstat(file.fileno()).st_mtime + 2 >= since:
-            file.seek(0)
-            yield from iter(partial(file.readline, MAX_LINE_BYTES), b"")
-
-
-def _parse_line(line: bytes) -> LoggedRequest | None:
-    """Return the request of a line, or None if that is damaged."""
-    try:
-        return _LINE.validate_json(line)
-    except ValidationError:
-        return None
-
-
-def _read_missed(line: bytes) -> MissedLines | None:
-    with contextlib.suppress(ValidationError):
-        if found := _MISSED.search(line, line.rfind(b',"')):
-            return _MISSED_LINES.validate_json(found[1])
-    return None
-
-
-def _find_beginning(directory: Path, files: Sequence[BinaryIO | None]) -> float | None:
-    """Return the time since which the log has no hole, or None if no line was rotated out or removed."""
-    unbroken = list(takewhile(bool, files))
-    lines = _read_lines(reversed(unbroken), since=0.0)
-    first_line = next(lines, b"")
-    try:
-        with open_regular(directory / FIRST_LINE_FILE) as file:
-            is_whole = file.readline(MAX_LINE_BYTES) == hash_line(first_line)
-    except FileNotFoundError:
-        # The log is empty, or was begun by 0.6.0. It then loses its first file after all are in use.
-        is_whole = not all(files) and not any(files[len(unbroken) :])
-    if is_whole:
-        return None
-    first = next(filter(None, map(_parse_line, chain([first_line], lines))), None)
-    # A request is logged at its end, so one that has arrived earlier may be in a lost file.
-    return first.time + first.duration_s if first else time.time()
 
 
 def _clip_gaps(gaps: Iterable[LogGap], query: RequestQuery) -> list[LogGap]:
@@ -248,6 +179,5 @@ def _rank_usage(usage: KeyUsage) -> tuple[int, str]:
     return -((usage.prompt_tokens or 0) + (usage.completion_tokens or 0)), usage.key_name
 
 
-def _rank_failure(request: LoggedRequest) -> tuple[bool, float]:
-    """Return a sort key that prefers server errors, so that clients' mistakes do not hide a fault of the service."""
-    return request.status >= HTTPStatus.INTERNAL_SERVER_ERROR, request.time
+def _rank_failure(request: LoggedRequest) -> tuple[int, float]:
+    return rate_failure(request.outcome, request.status), request.time

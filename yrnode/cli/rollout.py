@@ -249,7 +249,7 @@ class Rollout:
         started_at = answered_at = time.monotonic()
         while time.monotonic() - started_at < self._args.timeout:
             try:
-                status: StatusJson = self._client.get_json("/status")
+                status: StatusJson = self._client.get_json("/status?rollout=1")
             except DaemonUnreachable:
                 if time.monotonic() - answered_at >= _UNREACHABLE_TIMEOUT_S:
                     raise

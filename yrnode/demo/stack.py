@@ -117,7 +117,7 @@ class DemoStack:
             _use_model(data, vllm, model, flags, os.environ)
         elif nodes > 1:
             _use_nodes(data, nodes)
-        elif has_relay:
+        if has_relay:
             _use_relay(data)
         self.notes = [] if list_programs("dscli") else [_remove_cache(data)]
         if nodes > 1:

@@ -27,6 +27,7 @@ class ServicePartJson(TypedDict):
 class ServiceJson(TypedDict):
     state: Annotated[str, Doc("the service state, as clients experience it", ServingState)]
     headline: Annotated[str, Doc("the first line of `yrnode status`")]
+    is_planned: Annotated[bool, Doc("a command, and no fault, is why the service is interrupted or reduced")]
     since: Annotated[str | None, Doc("when this state began")]
     parts: Annotated[dict[str, ServicePartJson], Doc("the groups, and the router, that cause this state")]
     paused: Annotated[dict[str, str], Doc("when each paused target was paused, keyed by target")]
@@ -42,6 +43,7 @@ class ClusterGroupJson(TypedDict):
 
 class NodeJson(TypedDict):
     state: Annotated[str, Doc("the state of the node's daemon", ("up", "absent", "fenced", "unknown"))]
+    is_stopped: Annotated[bool, Doc("an operator has stopped or drained the node")]
     phases: Annotated[dict[str, str], Doc("the node's phase in each group, keyed by group")]
     problems: Annotated[list[str], Doc("the reason codes of the node's problems")]
 

@@ -42,7 +42,7 @@ Relays = Annotated[
 
 ErrorResponses = Annotated[
     float | None,
-    Doc("error responses to clients per second; null unless every active relay reports them"),
+    Doc("error responses to clients per second; null unless every active relay has logged them"),
 ]
 
 
@@ -61,9 +61,9 @@ class TrafficJson(TypedDict):
     clients: Annotated[
         TrafficFiguresJson | None,
         Doc(
-            "`total` with the requests, errors, TTFT and TPOT that the relays have recorded. Errors are error "
-            "responses to clients, and `waiting` includes the relays' `queued`. Null unless every active relay has "
-            "reported"
+            "`total` with the requests, errors, TTFT and TPOT of the access logs. Errors are error responses to "
+            "clients, and `waiting` includes the relays' `waiting` and `queued`. Null unless the log of every active "
+            "relay was read"
         ),
     ]
     error_responses_per_s: ErrorResponses
@@ -72,6 +72,7 @@ class TrafficJson(TypedDict):
         Annotated[BusiestClientJson, Doc("only in the status of the control socket, while requests are `queued`")]
     ]
     missing_nodes: Annotated[dict[str, str], Doc("why a node's ranks are not counted, keyed by node")]
+    missing_logs: Annotated[dict[str, str], Doc("why the clients of a node's relay are not counted, keyed by node")]
 
 
 class TrafficStepJson(TypedDict):
@@ -79,6 +80,8 @@ class TrafficStepJson(TypedDict):
     requests_per_s: Annotated[float, Doc("completed requests per second")]
     tokens_per_s: Annotated[float, Doc("output tokens per second")]
     errors_per_s: Annotated[float, Doc("requests per second that failed at a rank")]
+    is_complete: Annotated[bool, Doc("false if these three rates lack a time in which a daemon was not running")]
+    responses_per_s: Annotated[float | None, Doc("completed requests of clients per second, if they are logged")]
     error_responses_per_s: ErrorResponses
     first_token_s: Annotated[float | None, Doc("the median TTFT of the streams through the relays; null without any")]
     per_token_s: Annotated[float | None, Doc("the mean TPOT of those streams")]
@@ -100,8 +103,9 @@ class FailedRequestJson(TypedDict):
 
 class TrafficHistoryJson(TrafficJson):
     history: Annotated[list[TrafficStepJson], Doc("the last hour in steps of 30 s, newest first")]
+    failed_count: Annotated[int, Doc("the failed requests of the last hour at all relays")]
     failed_requests: Annotated[
-        list[FailedRequestJson], Doc("the latest failed requests of the last hour at all relays, newest first")
+        list[FailedRequestJson], Doc("ten of them: the lost ones, then other errors, and the newest first")
     ]
 
 

@@ -156,6 +156,8 @@ class NodeHealth:
     """The groups whose ranks on this node cannot give each API key its own prefix cache, although they should."""
     rejecting_settings: tuple[RejectingSettings, ...] = ()
     """The settings for which replicas have rejected requests of this node's relay."""
+    runs_rollout: bool = False
+    """`yrnode rollout` is running on this node."""
     faults: NodeFaults | None = NodeFaults()
     """The faults that decisions read, with `read_faults`. Delete in 0.8.0: None, which only 0.6.0 publishes."""
 

@@ -416,6 +416,9 @@ class NodeView:
     # `report_problems`
     problems: Mapping[str, Mapping[str, NodeProblem]] = field(default_factory=dict)
     """The problems by source and subject. They are only shown."""
+    # NodeHandle.record_rollout
+    runs_rollout_until: float = 0.0
+    """Until then, `yrnode rollout` counts as running on this node. Only shown."""
     # TrafficWatch
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
     """The last readings, oldest first: their time, and the count of each group that was known. Only shown."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from itertools import zip_longest
 
 MAX_GAP_S = 15.0
 """A busy node may miss a reading, and a queue may be empty for a moment."""
@@ -14,7 +13,7 @@ STEP_S = 30.0
 """The length of one step of the history."""
 STEPS = 120
 FAILED_REQUESTS = 10
-"""How many errors are shown, and how many rejected requests."""
+"""How many failed requests are shown."""
 
 
 @dataclass(frozen=True)
@@ -71,13 +70,6 @@ class Flow:
             kept[bound] = self.first_tokens[bound] - dropped
             count -= dropped
         return replace(self, first_tokens=kept)
-
-    def drop_empty_buckets(self) -> Flow:
-        """Keep only the buckets that have requests, and those that give them their lower bound."""
-        counts = self.first_tokens
-        bounds = sorted(counts, key=float)
-        kept = (bound for bound, above in zip_longest(bounds, bounds[1:]) if counts[bound] or counts.get(above))
-        return replace(self, first_tokens={bound: counts[bound] for bound in kept})
 
     @property
     def mean_token_gap_s(self) -> float | None:
@@ -145,19 +137,14 @@ def sum_relay_counts(parts: Sequence[Mapping[str, int]]) -> RelayCounts:
 
 
 @dataclass(frozen=True)
-class RelayErrors:
-    """The errors per second that a relay's clients have got: in the last `WINDOW_S`, and by step, newest first."""
-
-    rate: float
-    history: tuple[float, ...] = ()
-
-
-@dataclass(frozen=True)
 class ClientTraffic:
     """What a relay's clients have got, per second: in the last `WINDOW_S`, and by step, newest first."""
 
     rates: Flow
     history: tuple[Flow, ...] = ()
+    """It ends with the oldest step that has a request."""
+    unlogged_steps: tuple[int, ...] = ()
+    """The positions of the steps for which the access log lacks requests."""
 
 
 @dataclass(frozen=True)
@@ -173,15 +160,8 @@ class FailedRequest:
     code: str
     rank: str
     duration_s: float
-    is_error: bool
-
-
-def select_failed_requests(requests: Iterable[FailedRequest]) -> tuple[FailedRequest, ...]:
-    """Select those that have ended last, newest first. A flood of invalid requests displaces no error."""
-    ordered = sorted(requests, key=lambda request: request.time + request.duration_s, reverse=True)
-    errors = [request for request in ordered if request.is_error][:FAILED_REQUESTS]
-    rejections = [request for request in ordered if not request.is_error][:FAILED_REQUESTS]
-    return tuple(sorted(errors + rejections, key=lambda request: request.time, reverse=True))
+    is_error: bool = False
+    """Delete in 0.8.0: only a daemon of 0.6.0 reads it."""
 
 
 @dataclass(frozen=True)
@@ -209,13 +189,17 @@ class NodeTraffic:
     groups: Mapping[str, Traffic]
     history: Mapping[str, tuple[tuple[float, float, float], ...]]
     relay: RelayCounts | None = None
-    relay_errors: RelayErrors | None = None
-    """None if the relay does not report."""
     holds_address: bool = False
     """The node holds `router.address`, so its relay has the clients."""
     clients: ClientTraffic | None = None
-    """None if the relay does not report."""
+    """None without a relay, or with a `log_problem`."""
+    log_problem: str = ""
+    """Why the access log does not show the traffic of the relay's clients."""
+    failed_count: int = 0
+    """The failed requests of the last hour."""
     failed_requests: tuple[FailedRequest, ...] = ()
+    unmeasured_steps: tuple[int, ...] = ()
+    """The positions of the steps of `history` in which the daemon has not run all the time."""
     recorded_groups: tuple[str, ...] = ()
     """The node compares their speed by the records of its relay."""
     busiest_clients: Mapping[str, int] = field(default_factory=dict)

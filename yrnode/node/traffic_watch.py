@@ -12,6 +12,7 @@ from yrnode.config.layout import list_group_backends
 from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.explain.status.uneven_replicas import find_uneven_replicas
 from yrnode.model.derived import derive_once
+from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import NodeProblem
 from yrnode.model.traffic import MAX_GAP_S, WINDOW_S, Traffic, sum_traffic
 from yrnode.node.peer_traffic import PeerTraffic, compute_period_s
@@ -23,6 +24,7 @@ PERIOD_S = 2.0
 KEPT_READINGS = 60
 UNEVEN_S = WINDOW_S
 """A difference must last this long, because the rates of a replica that has just joined cover a shorter time."""
+_MAY_HAVE_REQUESTS = (ComponentState.READY, ComponentState.UNHEALTHY, ComponentState.STOPPING)
 
 Reports = Mapping[str, Mapping[str, Traffic]]
 """The traffic by node and group."""
@@ -53,6 +55,7 @@ class TrafficWatch:
         cluster = self.get_cluster()
         by_group = _list_server_nodes(cluster)
         nodes = list(dict.fromkeys(n for found in by_group.values() for n in found if n not in state.absent_nodes))
+        self.history.observe_groups(state.groups, self._list_running_groups(), time.monotonic())
         own = self.history.sum_groups(time.monotonic())
         busy = self._list_busy_nodes(nodes, {**self._others, state.node_name: own})
         if state.node_name in busy:
@@ -70,6 +73,11 @@ class TrafficWatch:
         state.requests_in_flight = (*state.requests_in_flight, (time.monotonic(), counts))[-KEPT_READINGS:]
         # All nodes with clients would find the same.
         self._compare_replicas(traffic if busy[:1] == [state.node_name] else {})
+
+    def _list_running_groups(self) -> set[str | None]:
+        """Return the groups with a rank on this node that may have requests."""
+        ranks = self.state.create_snapshot(time.monotonic()).components.values()
+        return {rank.spec.group for rank in ranks if rank.state in _MAY_HAVE_REQUESTS and rank.exit_cause is None}
 
     def _list_busy_nodes(self, nodes: list[str], reports: Reports) -> list[str]:
         """Return the nodes that have had clients recently.

@@ -68,6 +68,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         rejecting_settings=snapshot.rejecting_settings,
         holds_router_address=snapshot.holds_router_address,
         shutting_down=snapshot.shutting_down,
+        runs_rollout=snapshot.now < snapshot.runs_rollout_until,
         groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),
         groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(snapshot),
         groups_sharing_cache=tuple(sorted(find_sharing_ranks(snapshot))),

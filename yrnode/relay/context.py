@@ -48,7 +48,6 @@ class RelayContext:
     http: aiohttp.ClientSession
     updates: StateUpdates = field(default_factory=StateUpdates)
     counts: Counter[str] = field(default_factory=Counter)
-    errors: int = 0
     blocked_requests: deque[tuple[float, BlockedRequest]] = field(
         default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
     )
@@ -131,7 +130,6 @@ class RelayContext:
         if trace.uses_tokens and not trace.is_routine:
             self.usage.add(record, self.balancer.table.models.values())
         if record.is_inference or _is_from_client(request):
-            self.errors += record.is_error
             self.latencies.add(record, self.balancer.table.models.values())
             self.sampler.add(record)
 
@@ -153,7 +151,6 @@ class RelayContext:
         waiting = sum(map(len, self.waiting.values()))
         return {
             "counts": {**self.counts, "waiting": waiting, "queued": self.queue.length},
-            "errors": self.errors,
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
             "reached_limits": self.saturation.list_reached_limits(time.monotonic()),

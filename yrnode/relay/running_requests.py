@@ -1,23 +1,29 @@
 """Report the running inference requests.
 
-An operator lists and cancels them. The daemon needs them because one may outlast the traffic check of a rollout.
+An operator lists and cancels them. The daemon needs them because one may stall, or outlast a rollout's traffic check.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from pydantic_core import to_jsonable_python
 
 from yrnode.relay.protocol.messages import RunningReport
 from yrnode.relay.protocol.outcome import AttemptOutcome
-from yrnode.relay.protocol.request_record import CANCELLED, REJECTED, RequestRecord
-from yrnode.relay.protocol.sample import RecordSampler
+from yrnode.relay.protocol.request_record import CANCELLED, PREFILL, REJECTED, SENT, STALL_S, RequestRecord
+from yrnode.relay.protocol.sample import RecordSample, RecordSampler
 
 if TYPE_CHECKING:
     from yrnode.relay.request_trace import RequestTrace
 
 CancelRequest = Callable[[], bool]
 """Ends a request with an error. Returns False if the request is ending already."""
+MAX_SILENT_STREAMS = 16
+"""How many of a rank's streams without an event are reported. The oldest come first."""
 _FAILURES = (REJECTED, AttemptOutcome.RANK_ERROR.name.lower())
 
 
@@ -36,12 +42,27 @@ def answer_operator(running: Mapping[RequestTrace, CancelRequest], handles: Coll
 def describe_running(traces: Collection[RequestTrace]) -> RunningReport:
     groups = set()
     sampler = RecordSampler()
+    silent: defaultdict[str, list[RequestRecord]] = defaultdict(list)
     for trace in traces:
         record = trace.record
+        if _is_silent(trace) and len(of_rank := silent[record.attempts[-1].rank]) < MAX_SILENT_STREAMS:
+            of_rank.append(_copy_with_age(trace))
         groups.add(record.attempts[-1].group if record.attempts else "")
         if _is_compared(record):
             sampler.add(trace.copy_record())
-    return RunningReport(groups=sorted(groups), compared=sampler.take_samples())
+    samples = [RecordSample(count=len(records), records=to_jsonable_python(records)) for records in silent.values()]
+    return RunningReport(groups=sorted(groups), compared=sampler.take_samples(), silent=samples)
+
+
+def _is_silent(trace: RequestTrace) -> bool:
+    is_sent = trace.record.is_stream and trace.stage in (PREFILL, SENT) and not trace.is_routine
+    return is_sent and trace.age_s - trace.record.attempts[-1].began_s >= STALL_S
+
+
+def _copy_with_age(trace: RequestTrace) -> RequestRecord:
+    record = trace.copy_record()
+    *earlier, last = record.attempts
+    return replace(record, attempts=[*earlier, replace(last, duration_s=record.duration_s - last.began_s)])
 
 
 def _is_compared(record: RequestRecord) -> bool:

@@ -15,13 +15,14 @@ from prometheus_client.registry import Collector
 from yrnode.config.certificates import read_expiry
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
-from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.routing.recent_requests import RecentRequests
+from yrnode.relay.protocol.messages import RelayReport
+from yrnode.relay.protocol.token_usage import join_rows
 from yrnode.telemetry.gauges import Gauges
 from yrnode.util.threads import Lane
 
@@ -57,7 +58,7 @@ class Metrics:
         self._create_snapshot = create_snapshot
         self.cache_history = CacheHistory()
         self.traffic = TrafficHistory()
-        self.clients = ClientHistory()
+        self._relay_reports: Sequence[RelayReport] = ()
         self.requests = RecentRequests()
         self._formatted: dict[str, tuple[list[Sample], bytes]] = {}
         self._registry = registry = CollectorRegistry()
@@ -91,6 +92,10 @@ class Metrics:
     def observe_reconcile(self, seconds: float) -> None:
         self._reconciles.observe(seconds)
 
+    def observe_relay(self, reports: Sequence[RelayReport]) -> None:
+        """Keep the totals of the relay's processes, which count from its start and so outlast the daemon."""
+        self._relay_reports = reports
+
     def render(self) -> bytes:
         """Return all metrics in the text format."""
         return b"".join(map(self._format_family, self.collect()))
@@ -109,6 +114,7 @@ class Metrics:
     def collect(self) -> Iterable[Metric]:
         snapshot = self._create_snapshot()
         gauges = Gauges(self._node)
+        self._forget_removed_targets(snapshot)
         for view in snapshot.components.values():
             for reason in RESTART_REASONS:
                 # Creates the series with 0, so that `rate` includes the first restart.
@@ -120,9 +126,21 @@ class Metrics:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
         gauges.set_cache(self.cache_history, snapshot)
-        gauges.set_latencies(self.clients.list_histograms())
-        gauges.set_usage(self.clients.list_usage())
+        # Delete in 0.8.0: the defaults, for a relay of an earlier release.
+        latencies = (report["latencies"] for report in self._relay_reports if "latencies" in report)
+        gauges.set_latencies([histogram for each in latencies for histogram in each["histograms"]])
+        gauges.set_usage(join_rows([report.get("usage", ()) for report in self._relay_reports]))
         return [*self._registry.collect(), *gauges.list_families()]
+
+    def _forget_removed_targets(self, snapshot: Snapshot) -> None:
+        """Remove the series of the components and groups that a revision has removed."""
+        components = {"", *snapshot.components}
+        groups = {"", *snapshot.group_layouts}
+        for metric in (self._restarts, self._leftovers, self._restart_phases):
+            samples = (sample for family in metric.collect() for sample in family.samples)
+            for labels in [sample.labels for sample in samples if sample.name.endswith(("_total", "_count"))]:
+                if labels["component"] not in components or labels.get("group", "") not in groups:
+                    metric.remove(*labels.values())
 
     def _read_certificates(self) -> None:
         expiries = {}

@@ -139,6 +139,7 @@ def replace_group(c: ChangingCluster) -> None:
     c.wait("end of old", lambda: not any(get_target(node, "old") for node in c.list_running()))
     c.wait("no problems", lambda: not any(node.status()["problems"] for node in c.list_running()))
     assert c.pids("rank/serve").items() < pids.items()
+    assert not re.findall(r'.*[/"]old[/"].*', c["n1"].get("/metrics")[1])
 
 
 def add_removed_group_again(c: ChangingCluster) -> None:

@@ -7,10 +7,10 @@ const SERVING_LEVELS = {
 
 const describeServingState = (state) => t(state.replace("-", " ").toUpperCase());
 
-function drawHeadline(state, since, now, lines) {
-  const level = SERVING_LEVELS[state];
+function drawHeadline(state, since, now, lines, isPlanned = false) {
+  const level = isPlanned ? "wait" : SERVING_LEVELS[state];
   return h("div", {class: "card head " + level, "data-key": "head", "data-state": state},
-    h("p", {class: "title"}, drawState(state, describeServingState(state), level), " ",
+    h("p", {class: "title"}, drawState(state, describeServingState(state) + bracket(isPlanned ? t("planned") : ""), level), " ",
       since ? h("span", {class: "num"}, t("for") + " ", drawAge(since, now)) : null),
     lines.filter(Boolean).map((line) => h("p", {}, line)));
 }
@@ -18,12 +18,12 @@ function drawHeadline(state, since, now, lines) {
 function drawClusterHeadline({service: headline, at}, now) {
   return drawHeadline(headline.state, headline.since, now, [
     ...Object.entries(headline.parts).map(([name, part]) =>
-      name + colon() + t(part.state) + bracket(t(part.detail))),
+      [translateName(name) + colon() + t(part.state), drawMessage(part.detail, bracket)]),
     headline.remaining_s && t("expected ready in about {0}", formatDuration(Math.max(1, headline.remaining_s))),
     ...Object.entries(headline.paused).map(([name, since]) =>
-      t("healing of {0} paused for {1}", name, formatDuration((now - new Date(since)) / 1000))),
+      t("healing of {0} paused for {1}", name === "all" ? t("all components") : name, formatDuration((now - new Date(since)) / 1000))),
     h("span", {class: "soft"}, t("as of") + " ", drawTime(at)),
-  ]);
+  ], headline.is_planned);
 }
 
 /* Replaces the headline while the page receives nothing. `since`: on this browser's clock. */
@@ -39,12 +39,11 @@ function drawGroups(s) {
     const isExplained = s.incidents.some((incident) => incident.name === group.incident && incident.advice.action_needed);
     const awaited = isExplained || group.state === "unknown" ? [] : s.groups[name]?.waiting_for ?? [];
     const listed = awaited.length > 4 ? [...awaited.slice(0, 3), t("{0} more", awaited.length - 3)] : awaited;
-    const text = listed.join(comma()).replace(/ \((\w+)\)/g, (_, state) => bracket(t(state)));
     return h("li", {class: "card", "data-key": name},
       h("div", {class: "facts"}, h("h3", {class: "mono"}, name), drawState(group.state),
         drawFact("generation", group.generation), drawFact("revision", group.revision), drawFact("incident", group.incident)),
       drawProgress(s.groups[name]?.progress),
-      text ? h("p", {class: "soft"}, t("waits for") + colon() + text) : null);
+      listed.length ? h("p", {class: "soft"}, t("waits for") + colon(), drawMessage(listed.join(", "))) : null);
   })));
 }
 
@@ -74,9 +73,10 @@ function drawNode(names, s) {
     h("h3", {}, isFolded ? t("{0} nodes", names.length) : h("span", {class: "mono"}, names.join(" ")), " ",
       names.length === 1 ? h("span", {class: "soft"}, name === s.node ? t("this node") : getReachableApi(peer)) : null),
     h("div", {class: "phases"}, Object.hasOwn(s.config.spares.nodes, name) && h("span", {class: "tag"}, t("spare")),
+      s.nodes[name].is_stopped && drawState("stopped", t("stopped by an operator")),
       Object.entries(phases).map(([group, phase]) => drawState(phase, group + colon() + t(phase))),
       problems.map((kind) => drawState(kind, t(kind).replaceAll("-", " "), "warn"))),
-    peer?.differences.map((line) => h("p", {class: "why warn"}, line)),
+    peer?.differences.map((line) => h("p", {class: "why warn"}, drawMessage(line))),
     isFolded ? h("details", {class: "why"}, h("summary", {}, t("names")), h("p", {class: "mono"}, names.join(" "))) : null);
 }
 
@@ -86,7 +86,7 @@ function drawRouters({routers, router_address: address}) {
   return drawSection("Routers", h("ul", {class: "card rows"}, Object.entries(routers).map(([node, router]) =>
     h("li", {class: "unit", "data-key": node}, drawState(router.state), h("h3", {class: "mono"}, node),
       router.holds_address ? h("span", {class: "facts mono"}, address) : null,
-      router.detail ? h("p", {class: "why soft"}, router.detail) : null))));
+      router.detail ? h("p", {class: "why soft"}, drawMessage(router.detail)) : null))));
 }
 
 function drawNodes(s) {
@@ -94,11 +94,11 @@ function drawNodes(s) {
 }
 
 /* `reasons`: by node, why it could not be read. */
-function drawMissingNodes(reasons) {
+function drawMissingNodes(reasons, title = "without {0}") {
   const missing = Object.keys(reasons);
   const names = missing.length > MAX_LISTED_NODES ? t("{0} nodes", missing.length) : missing.join(comma());
-  return missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
-    [...new Set(Object.values(reasons))].map((reason) => t(reason)).join("; "));
+  return missing.length > 0 && h("p", {class: "warn"}, t(title, names) + colon(),
+    drawMessage([...new Set(Object.values(reasons))].join("; ")));
 }
 
 function drawOutcome({state, began_at: beganAt, duration_s: seconds}, now) {

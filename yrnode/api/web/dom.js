@@ -21,6 +21,11 @@ function morph(old, fresh) {
   for (const {name, value} of fresh.attributes) {
     if (name !== "open" && old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
+  // Obsolete elements go first. Otherwise all later ones would be moved, which loses their focus and scroll position.
+  const freshKeys = new Set([...fresh.children].map((c) => c.dataset?.key));
+  for (const child of [...old.children]) {
+    if (child.dataset?.key && !freshKeys.has(child.dataset.key)) child.remove();
+  }
   const keyed = new Map([...old.children].filter((c) => c.dataset?.key).map((c) => [c.dataset.key, c]));
   let current = old.firstChild;
   for (const next of [...fresh.childNodes]) {

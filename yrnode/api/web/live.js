@@ -4,6 +4,7 @@ const SILENCE_LIMIT_MS = 15000;  // the status is sent at least every 5 s
 const AVAILABILITY_PERIOD_MS = 30000;
 const TRAFFIC_PERIOD_MS = 5000;
 const NPU_PERIOD_MS = 15000;
+const TITLE_PERIOD_MS = 10000;
 const main = document.getElementById("main");
 const link = document.getElementById("link");
 const announcement = document.getElementById("announcement");
@@ -23,6 +24,8 @@ let traffic = null;
 let trafficDueAt = 0;
 let npus = null;
 let npusDueAt = 0;
+const outdated = new Set();  // the paths whose last request has failed
+let titleDueAt = 0;
 let receivedAt = Date.now();
 let silenceTimer = null;
 let isLost = false;
@@ -52,13 +55,25 @@ function draw() {
     isLost ? drawDisconnected(receivedAt) : drawClusterHeadline(status, now),
     drawCards("Open incidents", "incident", status, now, Infinity), drawCards("Problems", "problem", status, now),
     drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
-    drawCards("Configuration", "notice", status, now), drawTraffic(traffic, pastIncidents, now),
-    drawGroups(status), drawRouters(status), drawNodes(status), drawNpus(npus),
-    drawFailedRequests(traffic?.failed_requests),
+    drawCards("Configuration", "notice", status, now), markOutdated("/traffic", drawTraffic(traffic, pastIncidents, now)),
+    drawGroups(status), drawRouters(status), drawNodes(status), markOutdated("/npus", drawNpus(npus)),
+    markOutdated("/traffic", drawFailedRequests(traffic)),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
     drawRouter(status.router), drawEvents(events)));
-  document.title = [describeServingState(isLost ? "unknown" : status.service.state), status.cluster, status.node].join(" · ");
+  drawTitle(isLost ? "unknown" : status.service.state);
+}
+
+function drawTitle(state) {
+  document.title = [describeServingState(state), status.cluster, status.node].join(" · ");
+}
+
+function markOutdated(path, section) {
+  if (section && outdated.has(path)) {
+    section.classList.add("outdated");
+    section.firstChild.append(bracket(t("outdated")));
+  }
+  return section;
 }
 
 function drawLink() {
@@ -72,6 +87,18 @@ async function fetchJson(path) {
   const response = await fetch(path, {signal: controller.signal});
   if (!response.ok) throw new Error(response.statusText);
   return response.json();
+}
+
+/* Returns the last value again if the request fails. */
+async function refresh(path, last) {
+  try {
+    const value = await fetchJson(path);
+    outdated.delete(path);
+    return value;
+  } catch {
+    outdated.add(path);
+    return last;
+  }
 }
 
 /* Loads the list of incidents, and the timelines that the reader has opened. */
@@ -109,15 +136,23 @@ async function loadAvailability() {
 async function loadTraffic() {
   if (Date.now() < trafficDueAt || !status || isLost) return;
   trafficDueAt = Date.now() + TRAFFIC_PERIOD_MS;
-  traffic = await fetchJson("/traffic").catch(() => null);
+  traffic = await refresh("/traffic", traffic);
   scheduleDraw();
 }
 
 async function loadNpus() {
   if (Date.now() < npusDueAt || !status || isLost) return;
   npusDueAt = Date.now() + NPU_PERIOD_MS;
-  npus = await fetchJson("/npus").catch(() => null);
+  npus = await refresh("/npus", npus);
   scheduleDraw();
+}
+
+/* Of a hidden tab, only the title can be seen. */
+async function loadTitle() {
+  if (Date.now() < titleDueAt || !status) return;
+  titleDueAt = Date.now() + TITLE_PERIOD_MS;
+  const state = await fetchJson("/status").then(({service}) => service.state, () => "unknown");
+  if (document.hidden) drawTitle(state);
 }
 
 function announceChanges(before, after) {
@@ -134,10 +169,13 @@ function expectStatus() {
   silenceTimer = setTimeout(reconnect, SILENCE_LIMIT_MS);
 }
 
+/* A browser has only six connections to a server, so a hidden tab keeps no stream. */
 function connect() {
-  expectStatus();
+  clearTimeout(silenceTimer);
   clearTimeout(retryTimer);
   source?.close();
+  if (document.hidden) return;
+  expectStatus();
   source = new EventSource("/stream");
   const receive = (handle) => (message) => {
     handle(JSON.parse(message.data));
@@ -170,7 +208,7 @@ function reconnect() {
   isLost = true;
   draw();
   clearTimeout(silenceTimer);
-  source.close();
+  source?.close();
   clearTimeout(retryTimer);
   retryTimer = setTimeout(connect, retryDelayMs * (1 + Math.random() / 2));
   retryDelayMs = Math.min(retryDelayMs * 2, 15000);
@@ -203,10 +241,19 @@ main.addEventListener("click", ({target}) => {
   [windowSeconds, availabilityDueAt] = [Number(target.dataset.window), 0];
   loadAvailability();
 });
+document.addEventListener("visibilitychange", () => {
+  // Until the stream has a new status, the page must not pass for live.
+  if (!document.hidden && Date.now() - receivedAt > SILENCE_LIMIT_MS) isLost = true;
+  draw();
+  connect();
+});
 setInterval(() => {
+  if (document.hidden) {
+    loadTitle();
+    return;
+  }
   // Timers do not run while a phone or a laptop sleeps.
   if (!isLost && Date.now() - receivedAt > SILENCE_LIMIT_MS) reconnect();
-  if (document.hidden) return;
   draw();
   loadHistory();
   loadAvailability();

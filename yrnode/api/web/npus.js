@@ -6,7 +6,7 @@ const hasHealthyNpus = ({devices}) => devices.length > 0 && devices.every(({heal
 function drawNpu({number, health, used_bytes: used, total_bytes: total}) {
   const percent = total ? Math.min(100, 100 * used / total) : 0;
   return h("li", {"data-key": String(number)},
-    h("div", {class: "facts"}, h("span", {class: "num"}, "NPU " + number), drawState(health, t(health), NPU_LEVELS.get(health) ?? "bad")),
+    h("div", {class: "facts"}, h("span", {class: "num"}, "NPU " + number), drawState(health, health === "UNKNOWN" && lang === "zh" ? t("unknown") : t(health), NPU_LEVELS.get(health) ?? "bad")),
     h("svg", {class: "memory", viewBox: "0 0 100 1", preserveAspectRatio: "none", "aria-hidden": "true"},
       h("rect", {width: percent.toFixed(1), height: 1})),
     h("p", {class: "soft num"}, formatGiB(used) + " / " + formatGiB(total) + " GiB"));

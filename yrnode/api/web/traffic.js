@@ -1,5 +1,7 @@
 /* Draws the address for clients, the traffic of each group, that of the last hour, and the failed requests. */
 const HOUR_S = 3600;
+const STEP_S = 30;
+const SPIKE_FACTOR = 4;
 const MAX_LISTED_ENDPOINTS = 4;
 const formatRate = (rate) => String(rate >= 100 ? Math.round(rate) : Number(rate.toPrecision(rate >= 1 ? 3 : 2)));
 const formatLatency = (seconds) => (seconds < 1 ? Math.round(seconds * 1000) + " ms" : seconds.toFixed(1) + " s");
@@ -26,18 +28,50 @@ function drawIncidentMark({name, state, began_at: beganAt, duration_s: seconds},
   return end > 0 && h("rect", {x: (end - width).toFixed(2), width: width.toFixed(2), y: 0, height: 40}, h("title", {}, name));
 }
 
+/* The top of a plot's axis. A rare spike is cut off, so that it does not flatten the rest of the hour. */
+function chooseTop(values) {
+  const positive = values.filter((value) => value > 0).sort((a, b) => a - b);
+  return positive.length ? Math.min(positive.at(-1), SPIKE_FACTOR * positive[Math.floor(0.9 * (positive.length - 1))]) : 0;
+}
+
+function drawStepTip(step, value, format, now) {
+  const time = formatTime(now - step.age_s * 1000).slice(11, 16);
+  return h("rect", {class: "step", x: placeInHour(step.age_s + STEP_S / 2).toFixed(2), width: (100 * STEP_S / HOUR_S).toFixed(2), y: 0, height: 40},
+    h("title", {}, time + " · " + (value === null ? t("no-data") : format(value))));
+}
+
 function drawTrafficPlot(key, [name, format], history, incidents, now) {
   const values = history.map((step) => step[key] ?? null);
-  if (key in LATENCY_PLOTS && values.every((value) => value === null)) return null;
-  const peak = Math.max(0, ...values);
-  const points = values.map((value, i) => [placeInHour(history[i].age_s), value && value / peak]);
+  const known = values.filter((value) => value !== null);
+  if (key in LATENCY_PLOTS && !known.length) return null;
+  const top = chooseTop(known);
+  const points = values.map((value, i) => [placeInHour(history[i].age_s), value && Math.min(1, value / top)]);
   const title = t(name);
-  const scale = t("peak {0}", format(peak));
-  return h("li", {"data-key": key}, h("div", {class: "facts"}, h("h3", {}, title), h("span", {class: "num"}, scale)),
-    h("svg", {class: "plot", viewBox: "0 0 100 40", preserveAspectRatio: "none", role: "img", "aria-label": title + colon() + scale},
-      incidents.map((incident) => drawIncidentMark(incident, now)),
-      [2, 20, 38].map((y) => h("line", {x1: 0, x2: 100, y1: y, y2: y})), drawLine(points, "a")),
-    h("div", {class: "facts ends"}, h("span", {}, "−60 " + t("minutes")), h("span", {}, t("now"))));
+  const latest = (values[0] ?? null) === null ? "" : t("latest {0}", format(values[0]));
+  const figures = known.length ? [latest, t("peak {0}", format(Math.max(...known)))].filter(Boolean).join(" · ") : t("no-data");
+  return h("li", {"data-key": key}, h("div", {class: "facts"}, h("h3", {}, title), h("span", {class: "num"}, figures)),
+    h("svg", {class: "plot", viewBox: "0 0 100 40", preserveAspectRatio: "none", role: "img", "aria-label": title + colon() + figures},
+      [2, 20, 38].map((y) => h("line", {x1: 0, x2: 100, y1: y, y2: y})), drawLine(points, "a"),
+      history.map((step, i) => drawStepTip(step, values[i], format, now)),
+      incidents.map((incident) => drawIncidentMark(incident, now))),
+    h("div", {class: "facts ends"}, h("span", {}, "−60 " + t("minutes")), top > 0 && h("span", {}, t("axis 0–{0}", format(top))),
+      h("span", {}, t("now"))));
+}
+
+/* The rates of a step are those of the clients where the access logs have them, and otherwise those of the ranks. */
+function selectRates(step) {
+  const ofRanks = (key) => (step.is_complete ? step[key] : null);
+  return {
+    ...step, tokens_per_s: ofRanks("tokens_per_s"), requests_per_s: step.responses_per_s ?? ofRanks("requests_per_s"),
+    errors_per_s: step.error_responses_per_s ?? ofRanks("errors_per_s"),
+  };
+}
+
+/* On a phone, each row is a block, and each cell shows the title of its column. */
+function drawStackedTable(titles, rows) {
+  for (const row of rows) [...row.children].forEach((cell, i) => cell.setAttribute("data-title", t(titles[i])));
+  return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num stacked"},
+    h("tr", {}, titles.map((title) => h("th", {scope: "col"}, t(title)))), rows));
 }
 
 function drawTrafficTable({groups, total, clients}) {
@@ -45,16 +79,15 @@ function drawTrafficTable({groups, total, clients}) {
   const rows = Object.entries(groups);
   if (clients) rows.push([t("clients"), clients]);
   else if (rows.length > 1) rows.push([t("total"), total]);
-  return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
-    h("tr", {}, ["in the last minute", ...columns.map(([, [title]]) => title)].map((title) => h("th", {scope: "col"}, t(title)))),
-    rows.map(([name, figures]) => h("tr", {}, h("td", {class: "mono"}, name),
-      columns.map(([key, [, format]]) => h("td", {}, figures[key] === null ? "–" : format(figures[key])))))));
+  return drawStackedTable(["in the last minute", ...columns.map(([, [title]]) => title)],
+    rows.map(([name, figures]) => h("tr", {}, h("td", {class: "mono whole"}, name),
+      columns.map(([key, [, format]]) => h("td", {}, figures[key] === null ? "–" : format(figures[key]))))));
 }
 
 function drawTraffic(traffic, incidents, now) {
   if (!traffic) return null;
   const more = traffic.endpoints.length - MAX_LISTED_ENDPOINTS;
-  const history = traffic.history.map((step) => ({...step, errors_per_s: step.error_responses_per_s ?? step.errors_per_s}));
+  const history = traffic.history.map(selectRates);
   return drawSection("Traffic", h("div", {class: "card traffic"},
     traffic.endpoints.slice(0, MAX_LISTED_ENDPOINTS).map(({url, models}) =>
       h("p", {class: "facts"}, h("span", {class: "mono url"}, url), t("model") + colon() + models.join(comma()))),
@@ -62,7 +95,7 @@ function drawTraffic(traffic, incidents, now) {
     drawTrafficTable(traffic),
     Object.entries(traffic.relays).map(([node, counts]) => h("p", {class: "num"}, t("relay on {0}, since its start", node) + colon() +
       ["answered", "delayed", "resumed", "refused", "lost", "waiting", "queued"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
-    drawMissingNodes(traffic.missing_nodes),
+    drawMissingNodes(traffic.missing_nodes), drawMissingNodes(traffic.missing_logs, "without the clients of {0}"),
     h("ul", {class: "two"}, Object.entries({...RATE_PLOTS, ...LATENCY_PLOTS}).map(([key, plot]) =>
       drawTrafficPlot(key, plot, history, incidents ?? [], now))),
     incidents?.length > 0 && h("p", {class: "soft"}, t("shaded: incidents"))));
@@ -78,14 +111,13 @@ function drawFailedRequest(request) {
   const [outcome, level] = FAILURE_OUTCOMES.get(request.outcome) ?? [request.outcome, "warn"];
   return h("tr", {"data-key": request.at + request.id}, h("td", {}, drawTime(request.at)), h("td", {}, request.status || "–"),
     h("td", {}, drawState(request.outcome, t(outcome), level), request.code && h("p", {class: "mono soft"}, request.code)),
-    drawClientText(request.id, "id"), drawClientText(request.api), drawClientText(request.model),
+    drawClientText(request.id, "id whole"), drawClientText(request.api), drawClientText(request.model),
     [request.node, request.rank || "–"].map((name) => h("td", {class: "mono"}, name)), h("td", {}, formatLatency(request.duration_s)));
 }
 
-function drawFailedRequests(requests) {
-  if (!requests?.length) return null;
+function drawFailedRequests(traffic) {
+  if (!traffic?.failed_requests.length) return null;
   return drawSection("Recent failed requests", h("details", {class: "card failures", open: true},
-    h("summary", {}, t("the latest of the last hour, at all relays")),
-    h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
-      h("tr", {}, FAILURE_COLUMNS.map((title) => h("th", {scope: "col"}, t(title)))), requests.map(drawFailedRequest)))));
+    h("summary", {}, t("{0} in the last hour at all relays; the worst are first", traffic.failed_count)),
+    drawStackedTable(FAILURE_COLUMNS, traffic.failed_requests.map(drawFailedRequest))));
 }

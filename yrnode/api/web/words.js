@@ -4,7 +4,7 @@
 const ZH = {
   ...WORDS_ZH,
   // the headline
-  "as of": "更新于",
+  "as of": "更新于", "all components": "所有组件", "original": "英文原文", "stopped by an operator": "已被手动停止",
   "headline-changed": "服务状态变化",
   "expected ready in about {0}": "预计约 {0}后就绪", "healing of {0} paused for {1}": "{0} 的自愈已暂停 {1}",
   "no connection to yrnode on this node; try the page of another node": "无法连接本节点的 yrnode，请尝试打开其他节点的页面。",
@@ -25,13 +25,12 @@ const ZH = {
   "peak {0}": "峰值 {0}", "without {0}": "未计入 {0}", "shaded: incidents": "阴影为故障时段", "spare": "备用节点",
   "median TTFT of clients": "客户端首 token 时延（中位数）", "mean TPOT of clients": "客户端 token 间隔（平均）",
   "mean request duration": "请求耗时（平均）", "Recent failed requests": "最近失败的请求",
-  "the latest of the last hour, at all relays": "所有中继最近 1 小时内的最新记录", "arrival": "到达时间", "status": "状态码",
+  "{0} in the last hour at all relays; the worst are first": "所有中继最近 1 小时内共 {0} 个，严重的在前",
+  "latest {0}": "最新 {0}", "axis 0–{0}": "纵轴 0–{0}", "outdated": "已过时", "without the clients of {0}": "未计入 {0} 的客户端", "arrival": "到达时间", "status": "状态码",
   "outcome": "结果", "request ID": "请求 ID", "last attempt": "最后一次尝试", "duration": "耗时",
   "request lost": "请求丢失", "refused by the relay": "被中继拒绝", "rejected by the rank": "被 rank 拒绝",
-  "other nodes are reached only with the certificates of etcd.tls": "配置 etcd.tls 证书后才能访问其他节点",
-  "yrnode does not report there": "该节点的 yrnode 未上报状态",
   // NPUs and logs
-  "NPUs": "NPU 健康状态与显存", "OK": "正常", "Warning": "一般告警", "Alarm": "重要告警", "Critical": "紧急告警", "UNKNOWN": "未知",
+  "NPUs": "NPU 健康状态与显存", "OK": "正常", "Warning": "一般告警", "Alarm": "重要告警", "Critical": "紧急告警",
   "read {0} ago": "{0}前读取", "npu-smi lists no NPUs": "npu-smi 未列出任何 NPU", "log": "日志",
   "{0} nodes with healthy NPUs": "{0} 个节点的 NPU 均正常",
   // availability
@@ -131,14 +130,14 @@ function formatDuration(seconds) {
   return shown.map(([n, unit]) => n + unit).join(" ");
 }
 
-/* The same line as in the log: "rank/serve/0 starting (generation 2): group restart, …". In Chinese, the kind of the
-   cause comes first, because its message is in English. */
+/* The parts of the line in the log: "rank/serve/0 starting (generation 2): group restart, …". In Chinese, the kind of
+   the cause stands for a message that has no whole translation. */
 function describeEvent(event) {
   const zh = lang === "zh";
   const phrase = zh ? t(event.type) : PHRASES[event.type] ?? event.type;
   const generation = !event.generation ? "" : zh ? `（第 ${event.generation} 代）` : ` (generation ${event.generation})`;
-  const reason = zh && event.reason && t(event.reason) !== phrase ? t(event.reason) : "";
   const message = [event.message, event.detail && `[${event.detail}]`].filter(Boolean).join(" ");
-  const cause = [reason, message].filter(Boolean).join("：");
-  return {phrase: phrase + generation, cause: cause && colon() + cause};
+  const needsKind = zh && (!event.message || translateMessage(event.message).missing > 0);
+  const reason = needsKind && event.reason && t(event.reason) !== phrase ? t(event.reason) : "";
+  return {phrase: phrase + generation, reason, message};
 }

@@ -150,9 +150,17 @@ def _evaluate_start(name: str, record: GroupRecord, phases: Mapping[str, str], s
     if reason in (Reason.START, Reason.SHUTDOWN):
         return HeadlinePart(Condition.STARTING)
     if reason in (Reason.OPERATOR, Reason.COUPLED):
-        return HeadlinePart(Condition.RESTARTING, since, record.cause.message)
+        return HeadlinePart(Condition.RESTARTING, since, _find_start_request(name, record, snapshot))
     # The cause of an incident that is over does not explain this start.
     return HeadlinePart(Condition.RESTARTING)
+
+
+def _find_start_request(name: str, record: GroupRecord, snapshot: Snapshot) -> str:
+    """Describe the command that the start follows. After a stop or a drain, the record still has that cause."""
+    requests = map(snapshot.operator_requests.get, (name, *record.nodes))
+    starts = [request for request in requests if request and request.reason.startswith("start ")]
+    is_after_stop = record.cause.message.startswith(("stop ", "drain "))
+    return max(starts, key=lambda r: r.requested_at).reason if starts and is_after_stop else record.cause.message
 
 
 def _is_writer_ending(name: str, record: GroupRecord, snapshot: Snapshot) -> bool:

@@ -66,7 +66,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
-from yrnode.node.routing import ended_peers, replica_watch
+from yrnode.node.routing import access_log_watch, ended_peers, replica_watch
 from yrnode.node.routing.relay_link import RelayLink
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
@@ -97,6 +97,7 @@ from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.connector import ServerConnector
+from yrnode.relay.protocol import access_log
 from yrnode.store.availability import HistoryStore
 from yrnode.store.connect import connect, load_credentials
 from yrnode.store.credentials import Credentials
@@ -239,7 +240,10 @@ def build_node(
         state, events, node.get_running_cluster, metrics.requests, lambda: library.loaded
     )
     node.add_tasks(background.start_periodic_task("replicas", replicas.observe, replica_watch.PERIOD_S))
-    return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers)
+    log_watch = _start_access_log_watch(node)
+    return NodeHandle(
+        identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers, log_watch
+    )
 
 
 def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack) -> _Node:
@@ -367,7 +371,9 @@ def _create_check_context(
     shared = {
         RankContext: _create_rank_context(node, metrics),
         RouterContext: router,
-        RelayOwner: RelayLink(node.state, node.events, node.get_running_cluster, metrics.clients, metrics.requests),
+        RelayOwner: RelayLink(
+            node.state, node.events, node.get_running_cluster, metrics.observe_relay, metrics.requests
+        ),
     }
     return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
 
@@ -476,6 +482,14 @@ def _start_ended_peers(node: _Node) -> None:
     node.add_tasks(
         background.start_periodic_task("ended peers", peers.update_files, period_s, is_needed=peers.list_ranks)
     )
+
+
+def _start_access_log_watch(node: _Node) -> access_log_watch.AccessLogWatch:
+    directory = node.directories.log_dir / access_log.DIRECTORY
+    watch = access_log_watch.AccessLogWatch(node.state, node.get_running_cluster, directory)
+    period_s = access_log_watch.PERIOD_S
+    node.add_tasks(background.start_periodic_task("access log", watch.observe, period_s, is_needed=watch.has_relay))
+    return watch
 
 
 def _start_cache_keys(node: _Node) -> None:

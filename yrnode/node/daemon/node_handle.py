@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
-from yrnode.explain.status.client_traffic import list_failed_requests
 from yrnode.model.availability import Timeline
 from yrnode.model.cluster import OperatorCommand
 from yrnode.model.errors import RequestRejected, UsageError
@@ -34,6 +33,7 @@ from yrnode.node.operator.replace import ReplaceRequest, replace_node
 from yrnode.node.operator.rollout import RollbackRequest, RolloutStep, request_rollback, request_rollout
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
+from yrnode.node.routing.access_log_watch import AccessLogWatch
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.node.routing.relay_evidence import TrafficQuery, build_evidence
 from yrnode.policy.operator import verbs
@@ -43,7 +43,6 @@ from yrnode.policy.operator.impact import (
     validate_drained_stop,
     validate_request,
 )
-from yrnode.policy.routing.recent_requests import KEPT_S
 from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
@@ -55,6 +54,9 @@ if TYPE_CHECKING:
     from yrnode.interface.keys import AddedKeyJson, KeyListJson, KeyPlanJson, RevokedKeyJson
     from yrnode.interface.revisions import AppliedJson, ComparisonJson, RevisionJson, RolloutPlanJson
     from yrnode.interface.spares import ReplacementPlanJson
+
+ROLLOUT_LASTS_S = 3.0
+"""A running `yrnode rollout` reads the status more often than this."""
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,7 @@ class NodeHandle:
     notifier: Notifier
     etcd_recovery: EtcdRecovery
     peer_traffic: PeerTraffic
+    access_log: AccessLogWatch
 
     def get_running_cluster(self) -> Cluster:
         return self.supervisor.revisions.library.get_running_cluster()
@@ -88,9 +91,8 @@ class NodeHandle:
         now = time.monotonic()
         open_requests = sum_open_requests(usage.busiest_clients for usage in self.supervisor.node_state.relay_usage)
         return replace(
-            self.metrics.clients.extend_report(self.metrics.traffic.build_report(now), now),
+            self.access_log.extend_report(self.metrics.traffic.build_report(now), time.time()),
             relay=self.supervisor.node_state.relay_counts,
-            failed_requests=list_failed_requests(self.metrics.requests.list_since(now - KEPT_S)),
             holds_address=self.supervisor.node_state.holds_router_address,
             recorded_groups=self.supervisor.node_state.recorded_groups,
             busiest_clients=dict(open_requests),
@@ -260,6 +262,10 @@ class NodeHandle:
         state.wake.set()
         await self.supervisor.groups.confirm_requests_saved()
         return {"seq": event.seq}
+
+    def record_rollout(self) -> None:
+        """Record that `yrnode rollout` is running, so that no node advises to run it."""
+        self.supervisor.node_state.runs_rollout_until = time.monotonic() + ROLLOUT_LASTS_S
 
     async def collect_evidence(self, query: TrafficQuery) -> list[RelayEvidence]:
         """Return that of each node with a relay."""

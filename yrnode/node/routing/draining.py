@@ -196,7 +196,7 @@ class Draining:
             error = error or f"the router on {lagging[0]} still has the ranks"
         counts = await self._count_by_rank(drain.groups)
         total = _sum_counts(counts.values())
-        busy = [f"{rank} has {'?' if count is None else count}" for rank, count in counts.items() if count != 0]
+        busy = [_describe_requests(rank, count) for rank, count in counts.items() if count != 0]
         goals = status.transfer_goals if total == 0 else {}
         # At the first idle poll, the last request may still be on its way to decode.
         if total == 0 and (status.idle_polls or goals):
@@ -275,6 +275,12 @@ def _list_joint_groups(request: OperatorRequest, stopping: Mapping[str, Operator
     own = request.own_command
     commands = {name: other.own_command for name, other in stopping.items()}
     return tuple(name for name, other in commands.items() if own is None or other is None or other.id == own.id)
+
+
+def _describe_requests(rank: str, count: int | None) -> str:
+    if count is None:
+        return f"{rank} does not report its requests"
+    return f"{rank} has 1 request" if count == 1 else f"{rank} has {count} requests"
 
 
 def _sum_counts(counts: Collection[int | None]) -> int | None:

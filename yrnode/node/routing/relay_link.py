@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.config.cluster import Cluster
-from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
@@ -58,7 +57,7 @@ class RelayLink:
     state: NodeState
     events: EventLog
     get_cluster: Callable[[], Cluster]
-    clients: ClientHistory = field(default_factory=ClientHistory)
+    observe_totals: Callable[[Sequence[RelayReport]], None] = lambda _: None
     requests: RecentRequests = field(default_factory=RecentRequests)
     _reports: Sequence[RelayReport] = ()
     _late_until: float = 0.0
@@ -117,7 +116,7 @@ class RelayLink:
 
         A missing key is no error, because a relay that has not restarted through several upgrades still serves.
         """
-        # Delete in 0.8.0: the defaults for missing keys of a report, also in relay_health.py and client_traffic.py.
+        # Delete in 0.8.0: the defaults for missing keys of a report, also in relay_health.py.
         state = self.state
         # An error in what only describes the traffic must not fail the relay's check.
         with state.catch("request records"):
@@ -127,9 +126,8 @@ class RelayLink:
         if not reports:
             self._late_until = 0.0
             self._record_router_key(is_outdated=False)
-        elif "errors" in reports[0]:
-            with state.catch("client traffic"):
-                self.clients.add_reports(reports, time.monotonic())
+        else:
+            self.observe_totals(reports)
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         state.relay_usage = tuple(
             RelayUsage(
@@ -157,6 +155,7 @@ class RelayLink:
         self.requests.running = RunningRequests(
             frozenset(group for each in running for group in each["groups"]),
             tuple(_load_samples((sample for each in running for sample in each["compared"]), now)),
+            tuple(_load_samples((sample for each in running for sample in each.get("silent", ())), now)),
         )
         self.requests.is_recorded = any("samples" in report for report in reports)
 

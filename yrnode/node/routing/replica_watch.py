@@ -21,13 +21,10 @@ from yrnode.policy.routing.avoidance import (
     hold_findings,
     list_present_findings,
 )
+from yrnode.policy.routing.failing_ranks import find_failing_ranks
 from yrnode.policy.routing.poor_responses import PoorResponseFinder, list_recorded_groups
 from yrnode.policy.routing.recent_requests import EVIDENCE_S, RecentRequests
-from yrnode.policy.routing.rejecting_replicas import (
-    find_rejecting_replicas,
-    find_rejecting_settings,
-    list_current_rejections,
-)
+from yrnode.policy.routing.rejecting_settings import find_rejecting_settings, list_current_rejections
 from yrnode.programs.vllm.spec.acceptance import read_acceptance_settings
 from yrnode.programs.vllm.spec.speed_settings import describe_speed_settings
 from yrnode.telemetry.events import EventLog
@@ -36,7 +33,7 @@ PERIOD_S = 2.0
 
 
 def _create_finders() -> dict[str, ReplicaFinder]:
-    return {"rejecting replicas": find_rejecting_replicas, "poor responses": PoorResponseFinder()}
+    return {"poor responses": PoorResponseFinder(), "failing ranks": find_failing_ranks}
 
 
 @dataclass
@@ -76,6 +73,7 @@ class ReplicaWatch:
             settings=dict(self._list_settings(snapshot)),
             speed_settings=describe_speed_settings(cluster),
             models=build_routes(cluster, None).get("models", {}),
+            silent_requests=self.requests.running.silent,
         )
 
     def _list_settings(self, snapshot: Snapshot) -> Iterator[tuple[str, Mapping[str, object]]]:

@@ -16,6 +16,8 @@ from yrnode.model.units import parse_model_length
 from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, RunningRequests, SampledRequest, thin_out
 from yrnode.policy.routing.rejections import (
     ADAPTERS,
+    MIN_LEAD,
+    MIN_PROOF,
     RANK_ERROR,
     Rejection,
     Settings,
@@ -26,6 +28,7 @@ from yrnode.policy.routing.rejections import (
     list_rejections,
 )
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
+from yrnode.policy.routing.symptoms import SymptomKind, count_symptoms, list_faults
 from yrnode.relay.protocol.request_record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 CONTEXT_LIMIT = "max-model-len"
@@ -84,9 +87,7 @@ class RelayRecords:
         self.requests = [request for request in requests if request.record.is_inference]
         firsts = ((request, first) for request in self.requests for first in request.record.attempts[:1])
         self.by_group = group_pairs((name, request) for request, first in firsts for name in _list_groups(first))
-        # A rollback would not mend the network.
-        found = list_rejections([*self.requests, *running.compared])
-        rejections = [each for each in found if not each.is_network_fault]
+        rejections = list_rejections([*self.requests, *running.compared])
         self.rejections = group_pairs((name, each) for each in rejections for name in _list_groups(each.rejected))
 
     @cached_property
@@ -211,6 +212,7 @@ def _compare_with_replicas(records: _GroupRecords, now: float) -> TrafficEvidenc
             errors.append(error)
     if not update.reads_only_errors:
         changes += [*_list_uncompared_errors(records), *_list_new_flaws(records)]
+        changes += _list_new_breaks(records, records.old, "without the update")
         if update.before != update.after and all(each == update.after for each in update.old_replicas.values()):
             # An earlier command may have given the replicas the same fault.
             changes = changes or list(_compare_with_past(records).changes)
@@ -323,6 +325,7 @@ def _compare_with_past(records: _GroupRecords) -> TrafficEvidence:
     if not update.reads_only_errors:
         differences = _list_lasting_differences(records.present, records.previous)
         changes += (_describe_flaw(each, "before the update", update) for each in differences)
+        changes += _list_new_breaks(records, [records.previous], "before the update")
     return TrafficEvidence(has_baseline=True, changes=tuple(changes), exceeded_limits=limits)
 
 
@@ -341,6 +344,24 @@ def _list_new_errors(
             others = f"{count or 'none'} of {sum(map(len, references))} {baseline}"
             changes.append(ResponseChange(f"fails {figures}, but {others}, with {text}", is_clear=True))
     return changes, limits
+
+
+def _list_new_breaks(
+    records: _GroupRecords, references: Sequence[Sequence[RequestRecord]], baseline: str
+) -> Iterator[ResponseChange]:
+    """Yield a change if far more responses stall or break than in each reference."""
+    own = _count_breaks(records.present)
+    usual = max(map(_count_breaks, references))
+    if any(references) and own >= max(MIN_PROOF, MIN_LEAD * usual):
+        figures = f"{own} of its latest {len(records.present)} requests, but {usual or 'none'} {baseline}"
+        yield ResponseChange(f"has responses that stall or break: {figures}", is_clear=True)
+
+
+def _count_breaks(records: Iterable[RequestRecord]) -> int:
+    """Count those of the first attempts."""
+    faults = list_faults(SampledRequest(record, 0.0) for record in records)
+    firsts = (each for each in faults if each.attempt is each.request.record.attempts[0])
+    return count_symptoms(each for each in firsts if each.kind is SymptomKind.BREAKS)
 
 
 def _list_failures(records: Iterable[RequestRecord]) -> list[Rejection]:

@@ -33,6 +33,8 @@ class ReplicaEvidence:
     """By group and rank: a text that is equal for ranks that should respond alike."""
     models: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """By group: the names of its models and adapters in the cluster file."""
+    silent_requests: Sequence[SampledRequest] = ()
+    """See `RunningRequests.silent`."""
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
-"""Find the replicas whose responses are slow, broken, empty or short, and keep each finding until they recover.
+"""Find the replicas whose responses are slow, empty or short, and keep each finding until they recover.
 
 A group is compared with the equal groups of its pool, and a rank with the equal ranks of its group. No setting
-explains empty or broken responses, so for these all groups of a pool count as equal.
+explains empty responses, so for these all groups of a pool count as equal.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ COMPARISONS_PER_ROUND = 2
 """Each takes some milliseconds of the event loop."""
 COMPARISON_PERIOD_S = 8.0
 """A subject with a difference that is not yet clear is compared in every round."""
-_FLAWS_OF_ANY_SETTINGS = (Flaw.EMPTY, Flaw.BROKEN)
 
 
 @dataclass(frozen=True)
@@ -44,8 +43,8 @@ class _Subject:
         """List the flaws, with the replicas that are their reference."""
         if not self.unequals:
             return [(list(Flaw), self.equals)]
-        others = [flaw for flaw in Flaw if flaw not in _FLAWS_OF_ANY_SETTINGS]
-        return [(_FLAWS_OF_ANY_SETTINGS, {**self.equals, **self.unequals}), (others, self.equals)]
+        others = [flaw for flaw in Flaw if flaw is not Flaw.EMPTY]
+        return [([Flaw.EMPTY], {**self.equals, **self.unequals}), (others, self.equals)]
 
 
 @dataclass

@@ -40,6 +40,8 @@ class RunningRequests:
 
     groups: frozenset[str] = frozenset()
     compared: tuple[SampledRequest, ...] = ()
+    silent: tuple[SampledRequest, ...] = ()
+    """The oldest streams of each rank that have got no event yet."""
 
 
 @dataclass

@@ -13,12 +13,13 @@ from yrnode.relay.protocol.error_kinds import ERROR_KINDS, MEDIA_DOWNLOAD, UNKNO
 from yrnode.relay.protocol.outcome import AttemptOutcome
 from yrnode.relay.protocol.request_record import COMPLETED, AttemptRecord
 
+MIN_PROOF = 5
+"""How many different requests are proof."""
 MIN_LEAD = 4
 """An error may hit every replica by chance. So a faulty one must have it this many times as often as another."""
 ADAPTERS = "the LoRA adapters loaded at run time"
 RANK_ERROR = AttemptOutcome.RANK_ERROR.name.lower()
 """Unlike overload or the death of an engine, it is the response of a working rank to one request."""
-UNACKNOWLEDGED = AttemptOutcome.UNACKNOWLEDGED.name.lower()
 NOT_FOUND = 404
 _SERVER_ERROR = 500
 
@@ -41,11 +42,7 @@ class Rejection:
 
     @property
     def is_server_error(self) -> bool:
-        return self.rejected.outcome in (RANK_ERROR, UNACKNOWLEDGED)
-
-    @property
-    def is_network_fault(self) -> bool:
-        return self.rejected.outcome == UNACKNOWLEDGED
+        return self.rejected.outcome == RANK_ERROR
 
     @property
     def lacks_model(self) -> bool:
@@ -59,13 +56,15 @@ class Rejection:
 
     @property
     def description(self) -> str:
-        """The error in words, such as "status 404: the model does not exist". It has no text of the request."""
-        if self.is_network_fault:
-            return AttemptOutcome.UNACKNOWLEDGED.value
-        kind = ERROR_KINDS.get(self.rejected.error)
-        # The error event of a stream follows status 200.
-        status = max(self.rejected.status, _SERVER_ERROR if self.is_server_error else 0)
-        return f"status {status}: {kind.description}" if kind else f"status {status}"
+        return describe_error(self.rejected)
+
+
+def describe_error(attempt: AttemptRecord) -> str:
+    """Return the error in words, such as "status 404: the model does not exist". It has no text of the request."""
+    kind = ERROR_KINDS.get(attempt.error)
+    # The error event of a stream follows status 200.
+    status = max(attempt.status, _SERVER_ERROR if attempt.outcome == RANK_ERROR else 0)
+    return f"status {status}: {kind.description}" if kind else f"status {status}"
 
 
 def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:
@@ -78,7 +77,7 @@ def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:
             if rejected.error != MEDIA_DOWNLOAD:
                 found.append(Rejection(request, rejected, _select_stage(accepted, rejected)))
         elif record.outcome == COMPLETED:
-            failed = [each for each in record.attempts if each.outcome in (RANK_ERROR, UNACKNOWLEDGED) and each.group]
+            failed = [each for each in record.attempts if each.outcome == RANK_ERROR and each.group]
             found += (Rejection(request, each, _select_stage(record.attempts[-1], each)) for each in failed[:1])
     return found
 
@@ -108,8 +107,6 @@ def list_explanations(
 
     `own` and `models`: what the cluster file gives the rank that has rejected it.
     """
-    if rejection.is_network_fault:
-        return ()
     if rejection.lacks_model:
         # No setting makes a rank deny a model that the cluster file gives it.
         model = rejection.request.record.model

@@ -38,7 +38,7 @@ MIN_RECOVERED_PAIRS = 6
 MIN_TOKEN_DIFFERENCE_S = 0.01
 MIN_TIMED_TOKENS = 8
 SHORTER_FACTOR = 2.0
-BROKEN_OUTCOMES = ("reset", "stuck", "undelivered", "idle_timeout", "gateway_timeout")
+_INTERRUPTED = ("reset", "stuck", "undelivered", "idle_timeout", "gateway_timeout")
 
 
 class Flaw(Enum):
@@ -47,7 +47,6 @@ class Flaw(Enum):
     EMPTY = "empty responses"
     TRUNCATED = "truncated responses"
     SHORTER = "much shorter responses"
-    BROKEN = "responses that stall or break"
     TTFT = "a slow first token (TTFT)"
     TPOT = "slow tokens (TPOT)"
     DURATION = "slow non-streamed responses"
@@ -155,7 +154,7 @@ def _compute_max_gap(own: Sequence[Work]) -> float:
 
 def _compare_flaw(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], max_gap_s: float) -> Difference | None:
     own = _select_newest_first(flaw, own)
-    if flaw in (Flaw.EMPTY, Flaw.TRUNCATED, Flaw.BROKEN) and not any(map(_MEASURES[flaw].read, own)):
+    if flaw in (Flaw.EMPTY, Flaw.TRUNCATED) and not any(map(_MEASURES[flaw].read, own)):
         return None
     reference = _select_readable(flaw, reference)
     min_sizes = [0]
@@ -251,7 +250,7 @@ def _has_run(work: Work) -> bool:
 
     A client that leaves a stalled request shows at least how long it has waited.
     """
-    return work.attempt.outcome in (COMPLETED, CANCELLED, *BROKEN_OUTCOMES)
+    return work.attempt.outcome in (COMPLETED, CANCELLED, *_INTERRUPTED)
 
 
 def _read_ttft(work: Work) -> float | None:
@@ -292,10 +291,6 @@ def _read_truncation(work: Work) -> float | None:
     return float(is_cut and length < work.token_limit)
 
 
-def _read_breakage(work: Work) -> float | None:
-    return float(work.attempt.outcome in BROKEN_OUTCOMES) if _has_run(work) else None
-
-
 def _format_seconds(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
 
@@ -305,7 +300,6 @@ _MEASURES = {
     Flaw.EMPTY: _Measure("empty:", _format_share, _read_emptiness, like_requests.has_like_limit, 2),
     Flaw.TRUNCATED: _Measure("truncated:", _format_share, _read_truncation, like_requests.has_like_prompt, 2),
     Flaw.SHORTER: _Measure("length", "{:.0f} tokens".format, _read_length, like_requests.has_like_limit, 1),
-    Flaw.BROKEN: _Measure("stalled or broken:", _format_share, _read_breakage, like_requests.has_like_prompt, 7),
     Flaw.TTFT: _Measure("TTFT", _format_seconds, _read_ttft, like_requests.has_like_prefill, 7, MIN_DIFFERENCE_S),
     Flaw.TPOT: _Measure(
         "TPOT", _format_seconds, _read_tpot, like_requests.has_like_neighbors, 7, MIN_TOKEN_DIFFERENCE_S

@@ -32,11 +32,6 @@ class LatencyHistogram(TypedDict):
 
 class LatencyReport(TypedDict):
     histograms: list[LatencyHistogram]
-    wait_s: float
-    """The time that the completed requests have waited in the relay."""
-    token_gaps: int
-    """The number of intervals between two tokens in completed streams."""
-    token_gaps_s: float
 
 
 class LatencyTotals:
@@ -44,13 +39,10 @@ class LatencyTotals:
 
     def __init__(self) -> None:
         self._histograms: dict[tuple[Latency, str, str], _Histogram] = defaultdict(_Histogram)
-        self._wait_s = 0.0
-        self._token_gaps = 0
-        self._token_gaps_s = 0.0
 
     def add(self, record: RequestRecord, served_models: Iterable[Sequence[str]]) -> None:
         """Add the latencies of an ended request."""
-        if not (record.is_inference and may_reach_engine(record.method, record.api)):
+        if not is_timed(record):
             return
         api = record.api if record.api in INFERENCE_PATHS else OTHER
         model = name_model(record.model, served_models)
@@ -59,12 +51,9 @@ class LatencyTotals:
         if record.outcome != COMPLETED:
             return
         self._histograms["duration", api, model].observe(record.duration_s)
-        self._wait_s += record.wait_s
-        if record.ttft_s is not None and (gaps := _count_tokens(record) - 1) > 0:
-            gaps_s = record.duration_s - record.ttft_s
+        gaps, gaps_s = count_token_gaps(record)
+        if gaps:
             self._histograms["tpot", api, model].observe(gaps_s / gaps)
-            self._token_gaps += gaps
-            self._token_gaps_s += gaps_s
 
     def build_report(self) -> LatencyReport:
         histograms = [
@@ -77,9 +66,24 @@ class LatencyTotals:
             )
             for (latency, api, model), histogram in self._histograms.items()
         ]
-        return LatencyReport(
-            histograms=histograms, wait_s=self._wait_s, token_gaps=self._token_gaps, token_gaps_s=self._token_gaps_s
-        )
+        return LatencyReport(histograms=histograms)
+
+
+def is_timed(record: RequestRecord) -> bool:
+    """Return whether the request counts for the latencies."""
+    return record.is_inference and may_reach_engine(record.method, record.api)
+
+
+def find_bucket(seconds: float) -> int:
+    """Return the position in `BUCKETS`."""
+    return bisect_left(BOUNDS_S, seconds)
+
+
+def count_token_gaps(record: RequestRecord) -> tuple[int, float]:
+    """Return the number of the times between two tokens of a completed stream, and their total length."""
+    if record.ttft_s is None or (gaps := _count_tokens(record) - 1) <= 0:
+        return 0, 0.0
+    return gaps, record.duration_s - record.ttft_s
 
 
 def name_model(model: str, served_models: Iterable[Sequence[str]]) -> str:
@@ -99,7 +103,7 @@ class _Histogram:
         self.sum_s = 0.0
 
     def observe(self, seconds: float) -> None:
-        self.counts[bisect_left(BOUNDS_S, seconds)] += 1
+        self.counts[find_bucket(seconds)] += 1
         self.sum_s += seconds
 
 

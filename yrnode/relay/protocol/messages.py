@@ -274,6 +274,8 @@ class RunningReport(TypedDict):
     """The groups that have a running request. An empty name is for one that waits, or whose rank a router chose."""
     compared: list[RecordSample]
     """The records so far of the requests that a working rank has failed, and whose next attempt is running."""
+    silent: list[RecordSample]
+    """The records so far of each rank's oldest streams without an event for `STALL_S`. 0.6.0 does not send it."""
 
 
 class QueueWait(TypedDict):
@@ -298,8 +300,6 @@ class RelayReport(AddedReportKeys):
 
     counts: dict[str, int]
     """The request counters, which `RelayCounts` describes."""
-    errors: int
-    """The number of errors that clients have got since the process started."""
     dropped_lines: DroppedLines
     """The requests that are missing from the access log."""
     convictions: list[BlockedRequest]

@@ -32,6 +32,9 @@ SENT = "sent"
 """The stage of an open request that a rank has, before any output. Without a stream, it lasts until the end."""
 STREAMING = "streaming"
 
+STALL_S = 30.0
+"""An attempt of a stream may have stalled if it has had no event in this time."""
+
 
 @dataclass
 class AttemptRecord:
@@ -141,8 +144,7 @@ class RequestRecord:
     @property
     def is_error(self) -> bool:
         """Whether the request has failed through a fault or a limit of the service, not through its own mistake."""
-        is_unavailable = self.outcome == REFUSED and self.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        return self.outcome == LOST or is_unavailable or self.status == HTTPStatus.TOO_MANY_REQUESTS
+        return rate_failure(self.outcome, self.status) > 0
 
     @property
     def is_ordinary(self) -> bool:
@@ -166,6 +168,17 @@ class RequestRecord:
             if first.outcome == REJECTED and first.group and is_accepted:
                 return first, second
         return None
+
+
+def rate_failure(outcome: str, status: int) -> int:
+    """Return how bad the end of a request is, so that in a list a flood of mild failures hides no worse one.
+
+    A lost request has 2, one that the service had no room for has 1, and any other has 0.
+    """
+    if outcome == LOST:
+        return 2
+    is_unavailable = outcome == REFUSED and status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    return int(is_unavailable or status == HTTPStatus.TOO_MANY_REQUESTS)
 
 
 def name_client(address: str, key: str | int | None) -> str:
