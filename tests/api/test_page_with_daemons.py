@@ -157,9 +157,6 @@ async def test_the_chinese_page_has_no_english_during_a_kill_a_drain_a_rollout_a
         await tab.until("document.querySelector('.past .event')")
         seen = await tab.run("Object.fromEntries(Object.entries(seen).map(([kind, texts]) => [kind, [...texts]]))")
         print("folded in the checks and the events:", *sorted(seen["hidden"]), sep="\n")
-        print(
-            "ORIG", *sorted(seen["originals"]), "ENG", *find_english(seen["texts"]), "ALL", *seen["texts"], sep="\n"
-        )
         assert find_english(seen["texts"]) == []
         # Where a reader sees it at once, each message has its whole translation.
         assert sorted(seen["originals"]) == []
