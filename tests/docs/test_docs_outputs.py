@@ -70,7 +70,7 @@ def test_a_renamed_a_missing_and_a_moved_column_are_detected():
 
 def test_the_picture_has_the_headings_of_the_web_page():
     script = (ROOT / "yrnode/api/web/traffic.js").read_text("utf-8")
-    first = re.findall(r'h\("tr", \{\}, \["([^"]+)", \.\.\.columns', script)
+    first = re.findall(r'\(\["([^"]+)", \.\.\.columns', script)
     others = re.findall(r'\w+: \["([^"]+)"', script.partition("const TRAFFIC_COLUMNS")[2].partition("};")[0])
     shown = (ROOT / "docs/page-headings.txt").read_text("utf-8").splitlines()
     assert shown == first + others != [], "run make examples"

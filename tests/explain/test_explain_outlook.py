@@ -64,7 +64,11 @@ HEADLINES = [
     (cluster(starting(KILL), *READY_RANKS), False, "NOT SERVING for 12 s: serve is restarting"),
     (replace(STARTING, **NO_ETCD), False, "NOT SERVING for 12 s: serve is restarting"),
     (cluster(stopping(KILL, state=GroupState.FAILED)), False, "NOT SERVING for 12 s: serve has failed"),
-    (cluster(stopping(KILL, cause=REQUEST, incident=None)), False, "NOT SERVING: serve is restarting (by root)"),
+    (
+        cluster(stopping(KILL, cause=REQUEST, incident=None)),
+        False,
+        "NOT SERVING: serve is restarting (by root); planned",
+    ),
     (add_problem(cluster(), R.KILLED, interrupts="serve"), False, "NOT SERVING for 12 s: serve is unhealthy"),
     (lose(cluster(), "n1"), False, "NOT SERVING for 7 s: serve is unreachable"),
     (add_router(cluster(unrouted_since={"r": 70.0})), False, "NOT SERVING for 30 s: router is unhealthy"),

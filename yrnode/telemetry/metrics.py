@@ -135,7 +135,7 @@ class Metrics:
     def _forget_removed_targets(self, snapshot: Snapshot) -> None:
         """Remove the series of the components and groups that a revision has removed."""
         components = {"", *snapshot.components}
-        groups = {"", *snapshot.group_layouts}
+        groups = {"", *snapshot.group_layouts, *snapshot.groups}
         for metric in (self._restarts, self._leftovers, self._restart_phases):
             samples = (sample for family in metric.collect() for sample in family.samples)
             for labels in [sample.labels for sample in samples if sample.name.endswith(("_total", "_count"))]:

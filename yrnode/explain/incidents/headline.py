@@ -85,7 +85,8 @@ def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> 
             return Headline(state, found, _find_earliest(times))
     unready = {name: part for name, part in parts.items() if part.condition is not Condition.READY or part.detail}
     since = _find_earliest(part.since for part in unready.values())
-    if not snapshot.cluster_synced and {part.condition for part in unready.values()} == {Condition.UNKNOWN}:
+    lacks_only_etcd = not snapshot.cluster_synced and not snapshot.etcd_search.lost_members
+    if lacks_only_etcd and {part.condition for part in unready.values()} == {Condition.UNKNOWN}:
         # Nothing is known to be down, and the nodes without a router show the same.
         return Headline(ServingState.UNKNOWN, unready, since)
     return Headline(ServingState.REDUCED if unready else ServingState.SERVING, unready, since)

@@ -18,7 +18,7 @@ from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.policy.routing.rejecting_settings import list_unexplained_rejections
 from yrnode.policy.routing.rejections import MIN_LEAD, MIN_PROOF, NOT_FOUND, RANK_ERROR
 from yrnode.policy.routing.symptoms import (
-    Symptom,
+    AttemptSymptom,
     SymptomKind,
     convert_rejection,
     count_symptoms,
@@ -47,7 +47,7 @@ class _Failure:
 
     rank: str
     partner: str
-    symptom: Symptom
+    symptom: AttemptSymptom
 
     @property
     def ended_at(self) -> float:
@@ -97,7 +97,7 @@ def _list_successes(evidence: ReplicaEvidence) -> Iterator[_Success]:
             yield from (_Success(rank, partner, request) for rank, partner in _list_stages(attempt))
 
 
-def _charge_ranks(symptom: Symptom, snapshot: Snapshot) -> Iterator[_Failure]:
+def _charge_ranks(symptom: AttemptSymptom, snapshot: Snapshot) -> Iterator[_Failure]:
     """Charge the symptom to each rank of its attempt that has not restarted since.
 
     Decode reports a failed transfer for a fault of prefill too. Only the siblings show which of them it is.
@@ -159,11 +159,11 @@ def _is_failing(failures: Sequence[_Failure], successes: Collection[_Success], n
     return now - last_at < QUIET_S or sum(each.request.ended_at > last_at for each in successes) < MIN_SUCCESSES
 
 
-def _choose_reason(symptom: Symptom) -> Reason:
+def _choose_reason(symptom: AttemptSymptom) -> Reason:
     return Reason.POOR_RESPONSES if symptom.kind is SymptomKind.BREAKS else Reason.REJECTING_REPLICA
 
 
-def _describe_symptom(symptom: Symptom) -> str:
+def _describe_symptom(symptom: AttemptSymptom) -> str:
     detail = f"{symptom.description}; last request {symptom.request.record.id}"
     if symptom.accepted_by:
         detail += f", accepted by {symptom.accepted_by}"

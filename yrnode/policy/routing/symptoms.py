@@ -40,7 +40,7 @@ class SymptomKind(Enum):
 
 
 @dataclass(frozen=True)
-class Symptom:
+class AttemptSymptom:
     """One such attempt. `accepted_by`: the other rank that has then accepted the request, if any."""
 
     kind: SymptomKind
@@ -66,17 +66,19 @@ class Symptom:
         return int(began_at if self.description == STALLED else began_at + self.attempt.duration_s)
 
 
-def count_symptoms(symptoms: Iterable[Symptom]) -> int:
+def count_symptoms(symptoms: Iterable[AttemptSymptom]) -> int:
     """Count those that are independent of each other."""
     return len(set({each.occasion: each.identity for each in symptoms}.values()))
 
 
-def convert_rejection(rejection: Rejection) -> Symptom:
+def convert_rejection(rejection: Rejection) -> AttemptSymptom:
     accepted_by = rejection.accepted.rank
-    return Symptom(SymptomKind.REJECTS, rejection.description, rejection.request, rejection.rejected, accepted_by)
+    return AttemptSymptom(
+        SymptomKind.REJECTS, rejection.description, rejection.request, rejection.rejected, accepted_by
+    )
 
 
-def list_faults(requests: Iterable[SampledRequest]) -> Iterator[Symptom]:
+def list_faults(requests: Iterable[SampledRequest]) -> Iterator[AttemptSymptom]:
     """Yield the failed attempts. Behind a router, they name no rank."""
     for request in (each for each in requests if not each.record.is_ordinary):
         record = request.record
@@ -87,10 +89,12 @@ def list_faults(requests: Iterable[SampledRequest]) -> Iterator[Symptom]:
                 has_no_response = is_error or outcome is AttemptOutcome.UNACKNOWLEDGED
                 kind = SymptomKind.FAILS if has_no_response else SymptomKind.BREAKS
                 description = describe_error(attempt) if is_error else outcome.value
-                yield Symptom(kind, description, request, attempt, "" if accepted_by == attempt.rank else accepted_by)
+                yield AttemptSymptom(
+                    kind, description, request, attempt, "" if accepted_by == attempt.rank else accepted_by
+                )
 
 
-def list_stalls(ended: Sequence[SampledRequest], silent: Iterable[SampledRequest]) -> Iterator[Symptom]:
+def list_stalls(ended: Sequence[SampledRequest], silent: Iterable[SampledRequest]) -> Iterator[AttemptSymptom]:
     """Yield the streams that wait for their first event, or whose clients have given up, although the rank works.
 
     A busy rank serves its requests in order, and a long prompt takes long on every rank. Neither is a stall.
@@ -101,7 +105,7 @@ def list_stalls(ended: Sequence[SampledRequest], silent: Iterable[SampledRequest
     for request in waited:
         work = Work(request.record, request.record.attempts[-1])
         if any(_overtakes(other, work) for other in answered) and any(_is_far_faster(o, work) for o in answered):
-            yield Symptom(SymptomKind.BREAKS, STALLED, request, work.attempt)
+            yield AttemptSymptom(SymptomKind.BREAKS, STALLED, request, work.attempt)
 
 
 def _is_silent(request: SampledRequest) -> bool:
