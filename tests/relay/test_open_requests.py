@@ -247,3 +247,13 @@ async def test_the_status_names_the_client_of_endless_streams_and_the_command_en
             assert "422 request_cancelled" in await run(oldest["id"])
             assert (await read_stream(http, node.router, {"model": "demo", "prompt": "a", "max_tokens": 2})).usage
             assert node.component("rank/a/0")["restarts"] == 0
+
+
+@pytest.mark.parametrize(("at_ranks", "is_reserved"), [((6, 2), False), ((6, 3), True), ((4, 2), False)])
+def test_a_request_in_the_queue_of_a_rank_holds_no_seat(at_ranks, is_reserved):
+    shares = SeatShares(SharedTurns(1))
+    loads = {Target(f"http://rank{n}", "g", capacity=4): load for n, load in enumerate(at_ranks)}
+    request = QueuedRequest(("g",), "a", 1)
+    shares.add_running(request, sum(at_ranks))
+    shares.record_arrival(QueuedRequest(("g",), "b", 1))
+    assert shares.is_seat_reserved(request, loads) == is_reserved

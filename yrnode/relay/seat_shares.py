@@ -58,7 +58,9 @@ class SeatShares:
 
     def is_seat_reserved(self, request: QueuedRequest, loads: Mapping[Target, int]) -> bool:
         """Return whether the request would take the last free seat, while its client holds more than any other."""
-        if sum(loads.values()) + request.load < _count_seats(loads) or not self._has_other_client(request):
+        # A request in a full rank's own queue does not hold a seat at another rank.
+        free_seats = sum(max(0, rank.capacity - load) for rank, load in loads.items())
+        if free_seats > request.load or not self._has_other_client(request):
             return False
         rivals = [held for client, held in self._list_busiest(request.groups, 2) if client != request.client]
         leader = self._leading_account[hash(request.groups) % MAX_GROUPS]
