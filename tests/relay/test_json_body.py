@@ -11,7 +11,7 @@ from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
 from yrnode.injected.middleware import marks
-from yrnode.relay import server
+from yrnode.relay import entry
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient, parse_body
 from yrnode.relay.errors import RelayError
@@ -133,10 +133,10 @@ def test_a_limit_of_the_parser_hides_no_ticket(value):
 
 
 async def test_a_body_that_stalls_gets_408(monkeypatch):
-    monkeypatch.setattr(server, "CLIENT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(entry, "CLIENT_TIMEOUT_S", 0.01)
     content = StreamReader(Mock(), limit=1024, loop=asyncio.get_running_loop())
     with pytest.raises(RelayError) as raised:
-        await server._await_data(make_mocked_request("POST", CHAT, payload=content))
+        await entry._await_data(make_mocked_request("POST", CHAT, payload=content))
     assert raised.value.status == 408
 
 

@@ -1,0 +1,177 @@
+"""Receive the requests of one process: admit each, read its body, and pass it on to its delivery."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import sys
+import time
+from http import HTTPStatus
+
+import aiohttp
+from aiohttp import web
+
+from yrnode.relay.client import RelayClient
+from yrnode.relay.content_encoding import BodyDecoder, read_encoding
+from yrnode.relay.context import RelayContext
+from yrnode.relay.cors import add_cors_headers, expose_header
+from yrnode.relay.delivery import RelayDelivery
+from yrnode.relay.errors import RelayError
+from yrnode.relay.guard import EntryGuard
+from yrnode.relay.headers import MAX_HEADER_BYTES
+from yrnode.relay.own_answers import answer_itself
+from yrnode.relay.pass_through import pass_through
+from yrnode.relay.protocol.request_id import ID_HEADER
+from yrnode.relay.protocol.request_record import LOST
+from yrnode.relay.request_trace import get_trace, is_test_request
+
+if sys.version_info >= (3, 11):
+    from asyncio import timeout
+else:
+    from async_timeout import timeout
+
+CLIENT_TIMEOUT_S = 60
+"""How long the relay waits for a client that stops sending its body or reading its response."""
+MAX_TEST_BYTES = 4096
+
+
+class RelayEntry:
+    def __init__(self, context: RelayContext) -> None:
+        self._context = context
+        self._decoder = BodyDecoder(context.settings.max_body)
+        self.guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
+        self.active = 0
+        """The number of requests that have not ended."""
+        self.answered_at = 0.0
+        self.is_leaving = False
+        """Whether each response closes its connection, so that the client's next request reaches another process."""
+
+    async def create_runner(self) -> web.AppRunner:
+        """Create the HTTP server, which does not listen by itself."""
+        app = web.Application()
+        app.router.add_route("*", "/{path:(?s:.*)}", self._record_request, expect_handler=_postpone_continue)
+        app.on_response_prepare.append(self._add_cors_to_error)
+        app.on_response_prepare.append(_add_request_id)
+        app.on_response_prepare.append(self._close_if_leaving)
+        runner = web.AppRunner(
+            app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES
+        )
+        await runner.setup()
+        return runner
+
+    async def _record_request(self, request: web.Request) -> web.StreamResponse:
+        """Handle the request, and finish its record exactly once, however it ends."""
+        trace = get_trace(request)
+        try:
+            response = await self._handle_request(request)
+        except Exception:
+            trace.record_end(LOST, HTTPStatus.INTERNAL_SERVER_ERROR.value, "internal_error")
+            raise
+        else:
+            if isinstance(response, web.Response):
+                trace.record_whole_response(response)
+            return response
+        finally:
+            self._context.finish_record(request)
+
+    async def _handle_request(self, request: web.Request) -> web.StreamResponse:
+        context = self._context
+        self.active += 1
+        sizes: list[int] = []
+        try:
+            access = await self.guard.admit(request)
+            if (answer := await answer_itself(context, request, access)) is not None:
+                add_cors_headers(request, answer, context.balancer.table.cors_rules)
+                return answer
+            body = await self._read_body(request, sizes)
+            if body and (encoding := read_encoding(request)):
+                body = await self._decode_body(body, encoding, sizes)
+            settings = context.settings
+            client = RelayClient(
+                request, body, access, sends_tickets=settings.sends_tickets, has_router=bool(settings.router_url)
+            )
+            # The client keeps its own copy, with the ticket.
+            del body
+        except RelayError as e:
+            context.record_refusal(request, e)
+            return e.create_response(request.path)
+        else:
+            return await (
+                RelayDelivery(context, client).run() if client.may_repeat else pass_through(context, client)
+            )
+        finally:
+            self.active -= 1
+            context.bodies.used_bytes -= sum(sizes)
+            self.answered_at = time.monotonic()
+
+    async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
+        """Read the request body, or raise RelayError if it is too large or too slow.
+
+        The size of each part is charged to the body budget and appended to `sizes`, so that the caller can refund it.
+        """
+        settings = self._context.settings
+        _send_continue(request)
+        body = io.BytesIO()
+        while max(body.tell(), request.content_length or 0) <= settings.max_body:
+            if request.content.at_eof():
+                return body.getvalue()
+            data = request.content.read_nowait() or await _await_data(request)
+            # A full relay that refused the daemon's test would be restarted.
+            is_exempt = is_test_request(request) and body.tell() + len(data) <= MAX_TEST_BYTES
+            if not is_exempt:
+                self._context.bodies.require_room(len(data))
+            self._context.bodies.used_bytes += len(data)
+            sizes.append(len(data))
+            if not body.tell() and request.content.at_eof() and len(data) <= settings.max_body:
+                # A body that has arrived at once needs no copy.
+                return data
+            body.write(data)
+        raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
+
+    async def _decode_body(self, body: bytes, encoding: str, sizes: list[int]) -> bytes:
+        """Return the decoded body, which takes the place of the compressed one in the budget. Raises RelayError."""
+        growth = await self._decoder.measure(body, encoding) - len(body)
+        self._context.bodies.require_room(growth)
+        self._context.bodies.used_bytes += growth
+        sizes.append(growth)
+        return await self._decoder.decode(body, encoding)
+
+    async def _add_cors_to_error(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Let a browser read the errors of the relay, and those of its middleware in the ranks."""
+        if response.status >= HTTPStatus.BAD_REQUEST:
+            add_cors_headers(request, response, self._context.balancer.table.cors_rules)
+
+    async def _close_if_leaving(self, _: web.Request, response: web.StreamResponse) -> None:
+        if self.is_leaving:
+            response.force_close()
+            response.headers["Connection"] = "close"
+
+
+async def _add_request_id(request: web.Request, response: web.StreamResponse) -> None:
+    trace = get_trace(request)
+    trace.record_headers(response.status, response.headers)
+    # The package `anthropic` reads only the second header.
+    response.headers[ID_HEADER] = response.headers["Request-Id"] = trace.record.id
+    expose_header(response, ID_HEADER)
+
+
+async def _await_data(request: web.Request) -> bytes:
+    """Wait for the next part of the request body, or raise RelayError after the timeout.
+
+    This avoids `wait_for`, which would create a task for each read before Python 3.12.
+    """
+    try:
+        async with timeout(CLIENT_TIMEOUT_S):
+            return await request.content.readany()
+    except asyncio.TimeoutError:
+        raise RelayError(408, "body_timeout", "the request body did not arrive") from None
+
+
+async def _postpone_continue(_: web.Request) -> None:
+    """Do nothing, in place of aiohttp's handler that sends 100 Continue before the guard admits the request."""
+
+
+def _send_continue(request: web.Request) -> None:
+    is_expected = request.headers.get("Expect", "").lower() == "100-continue"
+    if is_expected and request.version == aiohttp.HttpVersion11 and request.transport is not None:
+        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
