@@ -60,8 +60,7 @@ async def checking(relay):
     link.build_relay_state = relay.state.copy
     context = create_context()
     context.shared[RelayOwner] = link
-    settings = relay.settings
-    params = {"sockets": settings.list_sockets(), "progress_socket": settings.progress_socket, "tls_files": []}
+    params = {"instances_dir": relay.settings.run_dir, "tls_files": []}
     check = RelayHealthCheck(CheckSpec("relay", period_s=1, timeout_s=TIMEOUT_S, params=params), context)
     try:
         yield check, link

@@ -23,6 +23,8 @@ _EXTRA_TIMEOUTS_S = {"pause": ACCEPT_TIMEOUT_S, "resume": ACCEPT_TIMEOUT_S, "res
 _POLL_PERIOD_S = 0.1
 _RESTART_MARGIN_S = 60.0
 """The extra time to wait for a restart after a drain, in which the router may have to stop."""
+_SUCCESSOR_TIMEOUT_S = 130.0
+"""The time for two successors to start or fail, as that of an earlier restart may be pending."""
 FormatImpact = Callable[[dict[str, Any]], list[str]]
 _EFFECTS = {
     "pause": "suspends automatic starts, stops and restarts until yrnode resume; running components continue",
@@ -78,6 +80,9 @@ def run(args: argparse.Namespace) -> int:
     if result["drained_groups"]:
         _wait_until_drained(client, result)
     outcome = "accepted; follow it with: yrnode status --watch"
+    # Delete the default in 0.8.0, also in `format_impact`.
+    if result.get("successors") == result["components"] != []:
+        outcome = _wait_for_successor(client, result)
     if obstacles := result["obstacles"]:
         outcome = f"accepted, but {'; '.join(obstacles)}"
     print_result(args, result, [f"{args.verb} {args.target}: {outcome}"])
@@ -99,6 +104,26 @@ def _wait_until_drained(client: DaemonClient, result: dict[str, Any]) -> None:
     for event in client.get_json(f"/events?since={result['seq']}"):
         if event["type"] == EventType.DRAIN_TIMEOUT and event["target"] in (*groups, result["target"]):
             print(sanitize_text(f"{verb} {event['target']}: {event['message']}"), file=sys.stderr)
+
+
+def _wait_for_successor(client: DaemonClient, result: dict[str, Any]) -> str:
+    """Wait until the new relay serves, and return the outcome. Raises CommandFailed if it does not."""
+    [relay] = result["successors"]
+    deadline = time.monotonic() + _SUCCESSOR_TIMEOUT_S
+    while time.monotonic() < deadline:
+        has_started = False
+        for event in client.get_json(f"/events?since={result['seq']}"):
+            kind = event["type"] if event["target"] == relay else None
+            # An earlier restart may end first.
+            has_started |= kind == EventType.SUCCESSOR_STARTING
+            if has_started and kind == EventType.READY:
+                return "the new relay serves, and the previous one finishes its requests"
+            if has_started and kind == EventType.SUCCESSOR_FAILED:
+                raise CommandFailed(f"restart {result['target']}: {event['message']}")
+            if kind == EventType.STOPPING:
+                raise CommandFailed(f"restart {result['target']}: {relay} is {event['message']}")
+        time.sleep(_POLL_PERIOD_S)
+    raise CommandFailed(f"restart {result['target']}: the new relay does not serve yet; see yrnode events")
 
 
 def _list_draining(verb: str, status: dict[str, Any]) -> list[str]:
@@ -135,6 +160,9 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append(f"first waits up to {limit} for the unfinished requests of {', '.join(drained)}")
     elif count := impact["unfinished_requests"]:
         notes.append(f"may abort {describe_unfinished(count)}; --drain waits for them")
+    elif impact.get("successors") and not impact["ranks"]:
+        limit = format_time_span(impact["drain_s"])
+        notes.append(f"a new relay starts first, and the previous one finishes its requests within {limit}")
     elif verb in ("stop", "restart") and impact["router_hands_over"] and not impact["ranks"]:
         notes.append("the router first finishes its requests, and another one gets the new ones")
     elif verb in ("stop", "restart") and (impact["ranks"] or "router" in impact["components"]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import socket
 from collections.abc import Callable, Iterator, Sequence
@@ -13,6 +12,7 @@ from pydantic import TypeAdapter, ValidationError
 from yrnode.model.errors import CommandFailed
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.request_summary import LoggedRequest
+from yrnode.relay.protocol.instances import list_instance_sockets
 from yrnode.relay.protocol.messages import OPEN_REQUESTS_PREFIX
 
 TIMEOUT_S = 3.0
@@ -41,9 +41,8 @@ def find_open_requests(
 
 def _list_sockets(run_dir: Path) -> Iterator[Path]:
     for name in (ROUTER, RELAY):
-        # Unlike `glob`, this does not hide a lack of permission.
-        with contextlib.suppress(FileNotFoundError):
-            yield from (path for path in (run_dir / name).iterdir() if path.match("[0-9]*.sock"))
+        for sockets in list_instance_sockets(run_dir / name).values():
+            yield from sockets
 
 
 def _exchange(path: Path, cancel: Sequence[str]) -> dict[str, LoggedRequest]:

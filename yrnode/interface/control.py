@@ -43,6 +43,7 @@ class ControlImpactJson(ImpactJson):
         int | None, Doc("the number of in-flight requests; null if unknown. Only the dry run of a stop counts them")
     ]
     check_notes: Annotated[list[str], Doc("where and why the host checks of a restart were incomplete")]
+    successors: Annotated[list[str], Doc("the relays that restart without a stop, by starting a successor first")]
 
 
 class DrainImpactJson(ImpactJson):

@@ -17,6 +17,7 @@ from yrnode.model.group import GroupOperation, GroupRecord, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import RolloutState
+from yrnode.model.succession import Succession
 
 Catch = Callable[[str], AbstractContextManager[object]]
 """Returns a context for the named step, which may catch its error so that the following steps still run."""
@@ -31,6 +32,7 @@ class ComponentAction:
     cause: Cause
     delay_s: float = 0.0  # until the next attempt
     failure_count: int = 0  # after a failure
+    succession: Succession | None = None
 
 
 @dataclass(frozen=True)

@@ -131,7 +131,6 @@ class HandoffParams(ResumeParams):
 
 
 class RelayParams(TypedDict):
-    sockets: list[str]
-    progress_socket: str
+    instances_dir: str
     tls_files: list[str]
     """The certificate and its key, or nothing."""

@@ -44,6 +44,9 @@ class EventType(OpenEnum):
     STOPPED = "stopped", "stopped"
     BACKING_OFF = "backing-off", "will start again"
     FAILED = "failed", "failed"
+    SUCCESSOR_STARTING = "successor-starting", "starting its successor"
+    SUCCESSOR_FAILED = "successor-failed", "keeps serving, because its successor failed"
+    PROCESS_REPLACED = "process-replaced", "replaced one of its processes"
     ADOPTED = "adopted", "adopted"
     STARTING_SLOWLY = "starting-slowly", "starting slowly"
     SYSTEM_DETAIL = "system-detail", "system detail"
@@ -156,6 +159,7 @@ COMPONENT_EVENTS = {
     ComponentOperation.MARK_READY: EventType.READY,
     ComponentOperation.MARK_UNHEALTHY: EventType.UNHEALTHY,
     ComponentOperation.MARK_RECOVERED: EventType.RECOVERED,
+    ComponentOperation.START_SUCCESSOR: EventType.SUCCESSOR_STARTING,
     ComponentOperation.STOP: EventType.STOPPING,
     ComponentOperation.FINISH_STOP: EventType.STOPPED,
     ComponentOperation.BACK_OFF: EventType.BACKING_OFF,

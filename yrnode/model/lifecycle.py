@@ -47,6 +47,7 @@ class ComponentOperation(str, Enum):
     MARK_READY = "ready"
     MARK_UNHEALTHY = "unhealthy"
     MARK_RECOVERED = "recovered"
+    START_SUCCESSOR = "successor"  # replace the instance without a stop
     STOP = "stop"
     FINISH_STOP = "stopped"
     BACK_OFF = "back-off"
@@ -60,7 +61,7 @@ TRANSITIONS: dict[ComponentState, dict[ComponentOperation, ComponentState]] = {
     _S.STOPPED: {_O.CLEAN: _S.CLEANING, _O.FAIL: _S.FAILED, _O.STOP: _S.STOPPED},
     _S.CLEANING: {_O.START: _S.STARTING, _O.FAIL: _S.FAILED, _O.STOP: _S.STOPPING},
     _S.STARTING: {_O.MARK_READY: _S.READY, _O.STOP: _S.STOPPING},
-    _S.READY: {_O.MARK_UNHEALTHY: _S.UNHEALTHY, _O.STOP: _S.STOPPING},
+    _S.READY: {_O.MARK_UNHEALTHY: _S.UNHEALTHY, _O.START_SUCCESSOR: _S.READY, _O.STOP: _S.STOPPING},
     _S.UNHEALTHY: {_O.MARK_RECOVERED: _S.READY, _O.STOP: _S.STOPPING},
     _S.STOPPING: {_O.FINISH_STOP: _S.STOPPED, _O.BACK_OFF: _S.BACKOFF, _O.FAIL: _S.FAILED, _O.STOP: _S.STOPPING},
     _S.BACKOFF: {_O.CLEAN: _S.CLEANING, _O.STOP: _S.STOPPED},

@@ -34,6 +34,8 @@ def name_process_digest(target: str) -> str:
 
 RELAY_DIGEST = f"{ROUTER} {RELAY}"
 """The key of the digest of the relay alone."""
+LISTENER_DIGEST = f"{ROUTER} listener"
+"""The key of the digest of what a relay and its successor must have in common."""
 
 
 @dataclass(frozen=True)
@@ -174,21 +176,23 @@ class RevisionView:
 
     def keeps_relay(self, one: str, other: str) -> bool:
         """Whether a relay goes on while its router changes between two revisions."""
-        return (
-            one in self.rendered
-            and RELAY_DIGEST in self.rendered[one].digests
-            and not self.is_different(RELAY_DIGEST, one, other)
-        )
+        return self._keeps_part(RELAY_DIGEST, one, other)
 
-    def must_replace(self, spec: ComponentSpec) -> bool:
-        """Whether the component has to stop before its target gets the assigned revision."""
+    def keeps_listener(self, one: str, other: str) -> bool:
+        """Whether the relay of the other revision can take over the listening socket."""
+        return self._keeps_part(LISTENER_DIGEST, one, other)
+
+    def _keeps_part(self, key: str, one: str, other: str) -> bool:
+        return one in self.rendered and key in self.rendered[one].digests and not self.is_different(key, one, other)
+
+    def must_replace(self, spec: ComponentSpec, early_revision: str = "") -> bool:
+        """Whether the component needs another process before its target gets the assigned revision."""
         target = spec.rollout_target
-        if spec.tier is not Tier.RELAY or not self.is_outdated(target):
-            return self.is_outdated(target)
+        running = early_revision or self.installed.get(target, "")
         assigned = self.assigned.get(target, "")
-        return not (
-            self.keeps_relay(self.installed.get(target, ""), assigned) and self.rendered[assigned].list_specs(target)
-        )
+        if spec.tier is not Tier.RELAY or running == assigned:
+            return running != assigned
+        return not (self.keeps_relay(running, assigned) and self.rendered[assigned].list_specs(target))
 
     def get_api_key(self, group: str) -> str:
         """Return the first key of the revision that the group runs, or an empty string."""

@@ -217,11 +217,15 @@ class RevisionCheck:
 
 @dataclass(frozen=True)
 class ComponentRollout:
-    """A target that is no group, on one node. `state`: `stopping` until its process has the revision."""
+    """A target that is no group, on one node. `state`: `stopping` until its process has the revision.
+
+    `lends_port`: its relay can be replaced without a stop.
+    """
 
     rollout: RolloutState
     state: ComponentState
     should_run: bool = True
+    lends_port: bool = False
 
 
 class ImageStage(OpenEnum):

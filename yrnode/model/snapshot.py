@@ -33,6 +33,7 @@ from yrnode.model.routing import Backend, DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.start_history import StartHistory
+from yrnode.model.succession import Succession
 from yrnode.model.traffic import RelayCounts, RelayUsage
 from yrnode.model.weights import WeightStatus
 
@@ -119,6 +120,14 @@ class ComponentView:
     """The fault of the last instance that was stopped."""
     longest_start_s: float = 0.0
     """The longest limit at which a start was still working. For a rank, its group's record counts instead."""
+    lends_port: bool | None = False
+    """Whether the instance has given yrnode its listening socket for a successor. None while it is asked for that."""
+    restart_drain_s: float = 0.0
+    """The drain time of `restart_request`."""
+    succession: Succession | None = None
+    """The last one since the component was started."""
+    early_revision: str = ""
+    """The revision of a successor that already serves, while its target still has another one installed."""
 
     @property
     def name(self) -> str:

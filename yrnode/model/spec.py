@@ -18,6 +18,9 @@ P = TypeVar("P")
 RPC_PORT_PLACEHOLDER = "<rpc_port>"
 """Replaced in a command line by the port that is chosen for each generation."""
 
+INSTANCE_PLACEHOLDER = "<instance>"
+"""Replaced in a command line by the ID of the instance."""
+
 NIC_PLACEHOLDER = "<nic>"
 """Replaced in an environment by the node's network interface. If no interface has the node's address, the variable is
 left out."""
@@ -182,6 +185,8 @@ class ComponentSpec:
     """It is a cache worker that accepts only the access keys that the cluster has generated."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
+    instances_dir: Path | None = None
+    """For a relay: where each instance has the directory with its sockets. Its instances may overlap."""
     is_gateway: bool = False
     """It runs vllm-router, which yrnode has given `--enable-igw`."""
 

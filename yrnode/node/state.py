@@ -18,13 +18,14 @@ from yrnode.model.cluster import ClusterState, OperatorRequest
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport
-from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.named_key import NamedKeys
 from yrnode.model.protection import MissingProtections
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, MountOutage, NodeAbsence, NodeView
+from yrnode.model.succession import Succession
 from yrnode.node import transitions
 from yrnode.node.rejected_writes import RejectedWrites
 from yrnode.policy.cluster import operator_requests
@@ -52,6 +53,8 @@ class NodeState(NodeView):
     """None until they are read from `state_dir` or etcd. Meanwhile, the relay keeps the ones that it has."""
     relay_keys: str = ""
     """The digest of the named keys that all processes of the relay report, if they agree."""
+    prepared_relays: frozenset[str] = frozenset()
+    """The instances of the relay beside the active one that have all they need to serve."""
     cache_keys: CacheKeys | None = None
     """This node's copy of the access keys that the cluster has generated."""
 
@@ -101,6 +104,25 @@ class NodeState(NodeView):
     def record_full_stop(self, name: str) -> None:
         """Record that no process of the instance is left."""
         self._set(replace(self.components[name], fully_stopped=True))
+
+    def record_lent_port(self, name: str, instance: str, lends_port: bool | None) -> None:
+        view = self.components.get(name)
+        if view is not None and view.instance == instance and view.state in RUNNING:
+            self._set(replace(view, lends_port=lends_port))
+
+    def record_takeover(self, name: str, succession: Succession, cause: Cause, now: float) -> None:
+        """Record that the successor serves. The results of the checks stay, so that it never looks down."""
+        view = self.components[name]
+        is_installed = succession.revision == self.revisions.installed.get(view.spec.rollout_target)
+        view = replace(view, early_revision="" if is_installed else succession.revision)
+        view = replace(view, generation=view.generation + 1, restart_count=view.restart_count + 1)
+        self._set(
+            replace(view, succession=replace(succession, is_pending=False), since=now, ready_at=now, cause=cause)
+        )
+
+    def record_failed_succession(self, name: str, succession: Succession, failure: Cause) -> None:
+        ended = replace(succession, is_pending=False, failure=self.redact_cause(failure))
+        self._set(replace(self.components[name], succession=ended))
 
     def set_cause(self, name: str, cause: Cause | None) -> None:
         """Explain why the component is in its present state, for example what its start is waiting for."""
@@ -178,9 +200,9 @@ class NodeState(NodeView):
         cause = self.redact_cause(cause)
         self._set(replace(self.components[name], should_run=False, stop_request=cause, restart_request=None))
 
-    def request_restart(self, name: str, cause: Cause) -> None:
+    def request_restart(self, name: str, cause: Cause, drain_s: float = 0.0) -> None:
         """Restart a component, or start one that is stopped or has failed. Earlier failures no longer count."""
-        view = self.components[name]
+        view = replace(self.components[name], restart_drain_s=drain_s)
         cause = self.redact_cause(cause)
         self._set(replace(view, should_run=True, stop_request=None, restart_request=cause, failure_count=0))
 

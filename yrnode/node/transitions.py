@@ -50,7 +50,10 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
             return replace(view, ready_at=now, start_duration_s=now - before.since)
         case ComponentOperation.MARK_RECOVERED:
             return replace(view, fault_injected=False)
+        case ComponentOperation.START_SUCCESSOR:
+            return replace(before, restart_request=None, succession=action.succession)
         case ComponentOperation.STOP:
+            view = replace(view, lends_port=False, early_revision="", succession=None)
             view = replace(view, fully_stopped=False, stop_cause=cause, restart_request=None)
             view = replace(view, longest_start_s=max(view.longest_start_s, cause.worked_s))
             return _update_failures(view, cause, now)

@@ -1,34 +1,41 @@
-"""The relay's program: fork the processes that serve clients, and exit if one of them fails.
+"""The relay's program: fork the processes that serve clients, and replace each one that ends before its time.
 
-It is started as `python -s …/yrnode/relay/__main__.py SETTINGS`, where SETTINGS is a `RelaySettings` in JSON.
+It is started as `python -s …/yrnode/relay/__main__.py SETTINGS [INSTANCE]`, where SETTINGS is a `RelaySettings` in
+JSON. With an instance, stdin may be the listening socket of an earlier one.
 """
 
 import asyncio
+import errno
 import gc
 import json
 import logging
 import multiprocessing
 import resource
+import shutil
 import signal
 import socket
 import sys
+import time
 import traceback
 import warnings
 from multiprocessing.connection import wait
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 # This directory is missing where it is the user's own or was named by PYTHONPATH.
 sys.path.append(str(Path(__file__).absolute().parents[2]))
 
-from yrnode.relay.balancer import Balancer
-from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.heap import keep_spare_memory
-from yrnode.relay.progress import ProgressCounters
+from yrnode.relay.protocol.instances import list_instance_sockets
 from yrnode.relay.protocol.line_writer import open_output
 from yrnode.relay.protocol.messages import RelaySettings
 from yrnode.relay.protocol.tls import share_tls_buffer
-from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.server import serve
+from yrnode.relay.shared_parts import SharedParts
+
+MAX_ENDS = 5
+ENDS_PERIOD_S = 10.0
+"""If one process ends `MAX_ENDS` times in this period, the relay exits, and the daemon reports that."""
 
 
 class _PlacesOnly(logging.Handler):
@@ -46,50 +53,101 @@ class _PlacesOnly(logging.Handler):
         self._output.add(text.rstrip())
 
 
+class _FirstProcess:
+    """The parent of the processes that serve clients. It has no clients itself, so no request can crash it."""
+
+    def __init__(self, shared: SharedParts) -> None:
+        self._shared = shared
+        self._running: dict[int, BaseProcess] = {}
+        self._ended_at: list[list[float]] = [[] for _ in range(shared.settings.processes)]
+        self._is_stopping = False
+
+    def run(self) -> int:
+        shared = self._shared
+        for number in range(shared.settings.processes):
+            self._fork(number)
+        signal.signal(signal.SIGTERM, self._stop)
+        while self._running:
+            numbers = {process.sentinel: number for number, process in self._running.items()}
+            ready = wait([*numbers, shared.progress_socket])
+            if shared.progress_socket in ready:
+                shared.progress.answer_daemon(shared.progress_socket, shared.listener.socket)
+            if not all(self._handle_end(number) for sentinel, number in numbers.items() if sentinel in ready):
+                for other in self._running.values():
+                    other.kill()
+                return 1
+        return 0
+
+    def _fork(self, number: int) -> None:
+        process = multiprocessing.get_context("fork").Process(target=_work, args=(self._shared, number))
+        # A stop in between would miss the process.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        if not self._is_stopping:
+            process.start()
+            self._running[number] = process
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def _stop(self, *_: object) -> None:
+        self._is_stopping = True
+        self._shared.listener.socket.close()
+        for process in self._running.values():
+            process.terminate()
+
+    def _handle_end(self, number: int) -> bool:
+        """Replace a process unless the relay is stopping. Return False if it has ended too often."""
+        process = self._running.pop(number)
+        process.join()
+        self._shared.forget_process(number)
+        if process.exitcode or not self._is_stopping:
+            print(f"a relay process exited with code {process.exitcode}", flush=True)
+        if self._is_stopping:
+            self._shared.control_sockets[number].close()
+            return True
+        now = time.monotonic()
+        self._ended_at[number] = [at for at in self._ended_at[number] if now - at < ENDS_PERIOD_S] + [now]
+        if len(self._ended_at[number]) >= MAX_ENDS:
+            return False
+        self._shared.replacements[number] += 1
+        self._fork(number)
+        return True
+
+
+def _work(shared: SharedParts, number: int) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    logging.root.addHandler(_PlacesOnly())
+    shared.select_process(number)
+    asyncio.run(serve(shared, number))
+
+
+def _remove_killed_instances(run_dir: Path) -> None:
+    """Remove the directories of the instances that could not do so themselves."""
+    for instance, sockets in list_instance_sockets(run_dir).items():
+        if instance and not any(map(_is_listening, sockets)):
+            shutil.rmtree(run_dir / instance, ignore_errors=True)
+
+
+def _is_listening(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        return probe.connect_ex(str(path)) != errno.ECONNREFUSED
+
+
 def main(settings: RelaySettings) -> int:
     warnings.simplefilter("ignore")
     # A core dump would have prompts.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    quarantine = Quarantine()
-    balancer = Balancer(settings)
-    queue = FairQueue(settings, balancer)
-    progress = ProgressCounters(settings.processes)
-    Path(settings.progress_socket).unlink(missing_ok=True)
-    listener = socket.create_server(settings.progress_socket, family=socket.AF_UNIX)
+    _remove_killed_instances(Path(settings.run_dir))
+    shared = SharedParts(settings)
     share_tls_buffer()
     keep_spare_memory()
     gc.freeze()
-
-    def work(number: int) -> None:
-        listener.close()
-        logging.root.addHandler(_PlacesOnly())
-        balancer.loads.select_row(number)
-        asyncio.run(serve(settings, quarantine, balancer, queue, progress, number))
-
-    def stop(*_: object) -> None:
-        for worker in workers:
-            worker.terminate()
-
-    workers = [multiprocessing.get_context("fork").Process(target=work, args=[n]) for n in range(settings.processes)]
-    for worker in workers:
-        worker.start()
-    signal.signal(signal.SIGTERM, stop)
     print(f"relaying {settings.host}:{settings.port} to {settings.router_url or 'the ranks'}", flush=True)
-    running = {worker.sentinel: worker for worker in workers}
-    while running:
-        ready = wait([*running, listener])
-        if listener in ready:
-            progress.answer_daemon(listener)
-        for worker in [running.pop(sentinel) for sentinel in list(running) if sentinel in ready]:
-            worker.join()
-            if worker.exitcode:
-                print(f"a relay process exited with code {worker.exitcode}", flush=True)
-                for other in running.values():
-                    other.kill()
-                return 1
-    return 0
+    code = _FirstProcess(shared).run()
+    if settings.instance:
+        shutil.rmtree(settings.socket_dir, ignore_errors=True)
+    return code
 
 
 if __name__ == "__main__":
-    sys.exit(main(RelaySettings(**json.loads(sys.argv[1]))))
+    sys.exit(main(RelaySettings(**json.loads(sys.argv[1]) | {"instance": "".join(sys.argv[2:])})))

@@ -37,6 +37,7 @@ from yrnode.relay.running_requests import CancelRequest, describe_running
 from yrnode.relay.state_updates import StateUpdates
 
 MAX_BLOCKED_REQUESTS = 16
+_GAUGES = ("waiting", "queued")
 
 
 @dataclass
@@ -146,6 +147,19 @@ class RelayContext:
             self.counts["delayed"] += record.was_delayed
             self.counts["resumed"] += record.was_resumed
 
+    def add_totals(self, report: RelayReport) -> None:
+        """Continue the counters of a process that has ended, so that the relay's metrics do not fall."""
+        self.counts.update({name: count for name, count in report["counts"].items() if name not in _GAUGES})
+        self.refusals.update(report["refusals"])
+        self.latencies.add_report(report["latencies"])
+        self.usage.add_report(report["usage"])
+
+    def reset_totals(self) -> None:
+        self.counts.clear()
+        self.refusals.clear()
+        self.latencies = LatencyTotals()
+        self.usage = UsageTotals()
+
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
         waiting = sum(map(len, self.waiting.values()))
@@ -155,6 +169,7 @@ class RelayContext:
             "has_certificate": self.tls.has_certificate,
             "reached_limits": self.saturation.list_reached_limits(time.monotonic()),
             "buffered_bytes": self.bodies.used_bytes,
+            "reported_at": time.monotonic(),
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "busiest_clients": self.queue.list_busiest_clients(),

@@ -63,7 +63,8 @@ class RelayDelivery:
         """
         self._kept_target: Target | None = None
         self._task = asyncio.current_task()
-        self._is_cancelled = False
+        self._cancellation: tuple[str, RelayError] | None = None
+        """The outcome and the error with which the request is being cancelled."""
 
     async def run(self) -> web.StreamResponse:
         client = self._client
@@ -79,26 +80,25 @@ class RelayDelivery:
                 self._record_end(e.status, e.code, is_lost=client.writes > 0 or e.status in (502, 504))
                 return await client.end_with(e.create_response(client.request.path))
             except asyncio.CancelledError:
-                if not self._is_cancelled:
+                if self._cancellation is None:
                     raise
-                return await self._end_cancelled()
+                return await self._end_cancelled(*self._cancellation)
             finally:
                 self._leave_queues()
                 self._comparison.release_place()
 
-    def _cancel(self) -> bool:
+    def _cancel(self, error: RelayError | None) -> bool:
         record = self._client.trace.record
         if self._task is None or self._client.is_complete or record.outcome != CANCELLED or record.code:
             return False
-        self._is_cancelled = True
+        message = f"an operator cancelled request {self._client.short_id}"
+        by_operator = RelayError(422, "request_cancelled", message, is_final=True)
+        self._cancellation = (LOST, error) if error else (CANCELLED, by_operator)
         return self._task.cancel()
 
-    async def _end_cancelled(self) -> web.StreamResponse:
+    async def _end_cancelled(self, outcome: str, error: RelayError) -> web.StreamResponse:
         client = self._client
-        error = RelayError(
-            422, "request_cancelled", f"an operator cancelled request {client.short_id}", is_final=True
-        )
-        client.trace.record_end(CANCELLED, error.status, error.code)
+        client.trace.record_end(outcome, error.status, error.code)
         self._leave_queues()
         # The attempt's task ends first, or its fast path could forward an event after the error.
         await asyncio.sleep(0)

@@ -20,12 +20,17 @@ class ProgressCounters:
     def __init__(self, processes: int) -> None:
         self._counts = memoryview(mmap.mmap(-1, processes * struct.calcsize("Q"))).cast("Q")
 
+    def add(self, process: int) -> None:
+        self._counts[process] += 1
+
     def get_count(self, process: int) -> int:
         return self._counts[process]
 
-    def answer_daemon(self, listener: socket.socket) -> None:
-        with contextlib.suppress(OSError), listener.accept()[0] as connection:
-            connection.sendall(json.dumps(self._counts.tolist()).encode() + b"\n")
+    def answer_daemon(self, server: socket.socket, listener: socket.socket) -> None:
+        """Send the counters to the next client of `server`, with the listener unless that is closed."""
+        line = json.dumps(self._counts.tolist()).encode() + b"\n"
+        with contextlib.suppress(OSError), server.accept()[0] as connection:
+            socket.send_fds(connection, [line], [listener.fileno()] if listener.fileno() >= 0 else [])
 
     def create_socket_class(self, process: int) -> type[socket.socket]:
         """Return a socket class that counts each successful operation for the process, also in TLS handshakes."""
@@ -45,10 +50,5 @@ class ProgressCounters:
             recv_into = count_calls(socket.socket.recv_into)
             send = count_calls(socket.socket.send)
             sendmsg = count_calls(socket.socket.sendmsg)
-
-            def accept(self) -> tuple[socket.socket, Any]:
-                plain, address = super().accept()
-                counts[process] += 1
-                return CountingSocket(fileno=plain.detach()), address
 
         return CountingSocket

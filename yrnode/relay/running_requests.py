@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from pydantic_core import to_jsonable_python
 
+from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.messages import RunningReport
 from yrnode.relay.protocol.outcome import AttemptOutcome
 from yrnode.relay.protocol.request_record import CANCELLED, PREFILL, REJECTED, SENT, STALL_S, RequestRecord
@@ -20,8 +21,8 @@ from yrnode.relay.protocol.sample import RecordSample, RecordSampler
 if TYPE_CHECKING:
     from yrnode.relay.request_trace import RequestTrace
 
-CancelRequest = Callable[[], bool]
-"""Ends a request with an error. Returns False if the request is ending already."""
+CancelRequest = Callable[[RelayError | None], bool]
+"""Ends a request with this error, or with an operator's. Returns False if the request is ending already."""
 MAX_SILENT_STREAMS = 16
 """How many of a rank's streams without an event are reported. The oldest come first."""
 _FAILURES = (REJECTED, AttemptOutcome.RANK_ERROR.name.lower())
@@ -33,7 +34,7 @@ def answer_operator(running: Mapping[RequestTrace, CancelRequest], handles: Coll
     for trace, cancel in running.items():
         # The request's ID is no handle, because clients may use one ID for several requests.
         handle = f"{id(trace)}-{trace.record.time}"
-        if not trace.is_routine and (not handles or (handle in handles and cancel())):
+        if not trace.is_routine and (not handles or (handle in handles and cancel(None))):
             record = trace.copy_open_record()
             found[handle] = {**vars(record), "attempts": list(map(vars, record.attempts)), "stage": trace.stage}
     return found

@@ -1,108 +1,214 @@
-"""One process of the relay: the HTTP server for clients, and the control socket for the daemon and commands."""
+"""One process of the relay, from its start to its end, and its control socket for the daemon and commands.
+
+A process leaves after SIGTERM, or when the daemon names another instance as the active one. It then accepts no
+connection, but finishes its requests, and follows the daemon's states as before.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
-import select
+import math
+import multiprocessing
+import os
 import signal
 import socket
 import time
+from dataclasses import replace
 
 import aiohttp
-from aiohttp import web
 
-from yrnode.relay.balancer import Balancer
+from yrnode.relay.acceptor import Acceptor
 from yrnode.relay.connector import LagTolerantConnector
 from yrnode.relay.context import RelayContext
-from yrnode.relay.entry import CLIENT_TIMEOUT_S, RelayEntry
-from yrnode.relay.fair_queue import FairQueue
+from yrnode.relay.entry import RelayEntry
+from yrnode.relay.errors import RelayError
 from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.heap import trim_heap
-from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.protocol.messages import (
     MAX_MESSAGE_BYTES,
     OPEN_REQUESTS_PREFIX,
+    TOTALS_PREFIX,
+    ActiveInstance,
     RelayClusterState,
-    RelayReport,
-    RelaySettings,
+    suffices_to_serve,
 )
-from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.running_requests import answer_operator
+from yrnode.relay.shared_parts import SharedParts
 
 LINGER_S = 2.0
 """How long a stopping process must be idle before it exits, as a connection's next request may be on the way."""
+KEEP_ALIVE_LINGER_S = 6.0
+"""The same for a replaced process with open connections. OpenAI's and Anthropic's packages reuse one for 5 s."""
+ACTIVATION_TIMEOUT_S = 120.0
+"""How long a successor waits to become active. Its daemon gives up earlier, unless that has ended meanwhile."""
+HUNG_S = 30
+"""How long the event loop of a replaced process may stand still. No check of the daemon would end it."""
 ROUTER_IDLE_S = 2.0
 """How long an idle connection to a rank or the router is kept. uvicorn closes one after 5 s."""
 PERIOD_S = 0.25
 MIN_PEAK = 50
-BACKLOG = 4096
-"""How many connections of a burst wait in the kernel for each process, unless `net.core.somaxconn` is lower."""
-ACCEPTS_PER_ITERATION = 16
-"""The most connections that one iteration of the event loop accepts.
-
-The rest of a burst waits in the kernel's backlog, so that open streams keep flowing.
-"""
 READ_BUFFER_BYTES = 1 << 16
 
 
 class RelayServer:
-    def __init__(self, context: RelayContext, progress: ProgressCounters, number: int) -> None:
+    def __init__(self, context: RelayContext, shared: SharedParts, number: int) -> None:
         self._context = context
-        self._progress = progress
+        self._shared = shared
         self._number = number
+        self._saved = shared.saved[number]
         self._entry = RelayEntry(context)
+        self._acceptor = Acceptor(shared.listener, shared.progress, number)
+        self._active: ActiveInstance | None = None
+        self._left_at = math.inf
+        self._replaced_at = math.inf
+        self._drain_s = math.inf
         self._peak = 0
 
     async def run(self) -> None:
-        """Serve until SIGTERM, then stop listening and wait until the last request has ended."""
-        runner = await self._entry.create_runner()
-        tls = self._context.tls if self._context.settings.has_tls else None
-        listener = self._progress.create_socket_class(self._number)(fileno=_listen(self._context.settings).detach())
-        site = web.SockSite(runner, listener, backlog=ACCEPTS_PER_ITERATION, ssl_context=tls)
+        """Serve until this process leaves and its last request has ended."""
+        self._runner = await self._entry.create_runner()
         self._context.queue.start(self._number)
-        control_socket = self._context.settings.list_sockets()[self._number]
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, setattr, self._entry, "is_leaving", True)
-        async with await asyncio.start_unix_server(self._answer_control, control_socket, limit=MAX_MESSAGE_BYTES):
-            # Meanwhile, new connections wait in the kernel's backlog.
-            while tls and not tls.has_certificate:
-                if self._entry.is_leaving:
-                    return
-                await asyncio.sleep(PERIOD_S)
-            await site.start()
-            # asyncio has one parameter for the accepts of an iteration and for the kernel's backlog.
-            listener.listen(BACKLOG)
-            while not self._entry.is_leaving:
-                await self._sample_load(listener)
-                self._return_memory()
-            self._context.queue.stop()
-            await site.stop()
-            while self._entry.active or time.monotonic() - self._entry.answered_at < LINGER_S:  # noqa: ASYNC110
-                await asyncio.sleep(PERIOD_S)
-        await runner.cleanup()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._leave)
+        await self._restore_messages()
+        self._accept_if_due()
+        control_socket = self._shared.control_sockets[self._number]
+        async with await asyncio.start_unix_server(
+            self._answer_control, sock=control_socket, limit=MAX_MESSAGE_BYTES
+        ):
+            await self._serve()
+            await self._finish_requests()
+        await self._pass_on_totals()
+        await self._runner.cleanup()
 
-    async def _sample_load(self, listener: socket.socket) -> None:
+    async def _restore_messages(self) -> None:
+        """Continue where the process has ended that this one replaces."""
+        for line in filter(None, (self._saved.keys.read(), self._saved.state.read())):
+            await self._apply_state(json.loads(line))
+        if report := self._saved.report.read():
+            self._context.add_totals(json.loads(report))
+
+    def _accept_if_due(self) -> None:
+        """Begin to accept connections if this process may. Until then, they wait in the kernel's backlog."""
+        settings = self._context.settings
+        tls = self._context.tls if settings.has_tls else None
+        is_active = self._active is not None and self._active["instance"] == settings.instance
+        is_due = (is_active or not self._shared.listener.is_inherited) and (tls is None or tls.has_certificate)
+        if is_due and self._runner.server and not (self._acceptor.has_started or self._entry.is_leaving):
+            self._acceptor.start(self._runner.server, tls)
+
+    async def _serve(self) -> None:
+        started_at = time.monotonic()
+        while not self._entry.is_leaving:
+            await self._sample_load()
+            self._return_memory()
+            is_successor = self._shared.listener.is_inherited and not self._acceptor.has_started
+            if is_successor and time.monotonic() - started_at > ACTIVATION_TIMEOUT_S:
+                self._end_instance()
+
+    async def _sample_load(self) -> None:
         """Sleep for one period, and record whether this process keeps up with its clients."""
         due_at = time.monotonic() + PERIOD_S
         await asyncio.sleep(PERIOD_S)
         now = time.monotonic()
-        pending, _, _ = select.select([listener], [], [], 0)
-        progress = self._progress.get_count(self._number)
-        self._context.saturation.record_sample(now, now - due_at, progress, has_backlog=bool(pending))
+        has_backlog = self._acceptor.has_started and not self._entry.is_leaving and self._acceptor.has_backlog
+        progress = self._shared.progress.get_count(self._number)
+        self._context.saturation.record_sample(now, now - due_at, progress, has_backlog=has_backlog)
+
+    # Leaving
+
+    def _leave(self) -> None:
+        if not self._entry.is_leaving:
+            self._entry.is_leaving = True
+            self._left_at = time.monotonic()
+            self._acceptor.stop()
+            self._context.queue.stop()
+
+    def _end_instance(self) -> None:
+        """Leave, and let the first process do so too, which would otherwise replace this one."""
+        self._leave()
+        if (first := multiprocessing.parent_process()) and first.pid == os.getppid():
+            os.kill(os.getppid(), signal.SIGTERM)
+
+    def _follow_active(self, active: ActiveInstance | None) -> None:
+        # A state that a later one has overtaken must not end the successor.
+        if active is not None and (self._active is None or active["sent_at"] >= self._active["sent_at"]):
+            self._active = active
+            is_replaced = self._acceptor.has_started and active["instance"] != self._context.settings.instance
+            if is_replaced and self._replaced_at == math.inf:
+                self._replaced_at = time.monotonic()
+                self._drain_s = active["drain_s"]
+                # The metrics begin again with the successor, which gets all that is counted from now on.
+                self._context.reset_totals()
+                self._end_instance()
+        self._accept_if_due()
+
+    async def _finish_requests(self) -> None:
+        while self._entry.active or self._may_get_request():
+            if self._replaced_at < math.inf:
+                signal.alarm(HUNG_S)
+            if self._is_drain_over():
+                error = RelayError(503, "relay_restarted", "the request has outlasted the drain of a relay's restart")
+                for cancel in self._context.running.values():
+                    cancel(error)
+                await asyncio.sleep(LINGER_S)
+                return
+            await asyncio.sleep(PERIOD_S)
+
+    def _may_get_request(self) -> bool:
+        """Return whether a client may still send a request on a connection that it has."""
+        if not self._acceptor.has_connections:
+            return time.monotonic() - self._entry.answered_at < LINGER_S
+        linger_s = KEEP_ALIVE_LINGER_S if self._replaced_at < math.inf else LINGER_S
+        return time.monotonic() - max(self._entry.answered_at, self._left_at) < linger_s
+
+    def _is_drain_over(self) -> bool:
+        """Return whether each request has had the drain time, also one that came late on an open connection."""
+        ages_s = [time.monotonic() - self._replaced_at, *(trace.age_s for trace in self._context.running)]
+        return min(ages_s) > self._drain_s
+
+    async def _pass_on_totals(self) -> None:
+        if self._active is None or self._replaced_at == math.inf:
+            return
+        path = replace(self._context.settings, instance=self._active["instance"]).list_sockets()[0]
+        with contextlib.suppress(OSError):
+            reader, writer = await asyncio.open_unix_connection(path)
+            with contextlib.closing(writer):
+                writer.write(TOTALS_PREFIX + json.dumps(self._context.build_report()).encode() + b"\n")
+                await reader.read()
+
+    # The control socket
 
     async def _answer_control(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
             line = await reader.readline()
-            answer: object
             if line.startswith(OPEN_REQUESTS_PREFIX):
                 handles = set(json.loads(line.removeprefix(OPEN_REQUESTS_PREFIX)))
-                answer = answer_operator(self._context.running, handles)
+                writer.write(json.dumps(answer_operator(self._context.running, handles)).encode() + b"\n")
+            elif line.startswith(TOTALS_PREFIX):
+                self._context.add_totals(json.loads(line.removeprefix(TOTALS_PREFIX)))
             else:
-                answer = await self._apply_state(json.loads(line))
-            writer.write(json.dumps(answer).encode() + b"\n")
+                writer.write(await self._exchange_state(line) + b"\n")
 
-    async def _apply_state(self, state: RelayClusterState) -> RelayReport:
+    async def _exchange_state(self, line: bytes) -> bytes:
+        """Apply a state, and return the report. Both are saved before the daemon takes the state as received."""
+        state: RelayClusterState = json.loads(line)
+        keys = state.get("named_keys")
+        await self._apply_state(state)
+        if keys is not None and keys["digest"] == self._entry.guard.named_keys.digest:
+            self._saved.keys.write(line)
+        if suffices_to_serve(state, has_tls=self._context.settings.has_tls):
+            self._saved.state.write(line)
+        report = self._context.build_report()
+        report["keys_digest"] = self._entry.guard.named_keys.digest
+        report["replacements"] = self._shared.replacements[self._number]
+        encoded = json.dumps(report).encode()
+        self._saved.report.write(encoded)
+        return encoded
+
+    async def _apply_state(self, state: RelayClusterState) -> None:
+        active = state.pop("active", None)
         await self._context.queue.prepare_drain(state)
         self._entry.guard.named_keys.update(state.pop("named_keys", None))
         self._entry.guard.update(state["access"], state.get("models"))
@@ -110,9 +216,7 @@ class RelayServer:
         self._context.balancer.update(state)
         self._context.updates.update(state)
         self._context.tls.renew(state["certificate"])
-        report = self._context.build_report()
-        report["keys_digest"] = self._entry.guard.named_keys.digest
-        return report
+        self._follow_active(active)
 
     def _return_memory(self) -> None:
         """Schedule a trim of the heap after a peak of requests, because glibc would keep the freed memory."""
@@ -122,25 +226,8 @@ class RelayServer:
             asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, trim_heap)
 
 
-def _listen(settings: RelaySettings) -> socket.socket:
-    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
-    listener = socket.create_server(
-        (settings.host, settings.port), family=family, backlog=BACKLOG, reuse_port=settings.processes > 1
-    )
-    # The kernel then closes a connection whose client does not read.
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, CLIENT_TIMEOUT_S * 1000)
-    return listener
-
-
-async def serve(
-    settings: RelaySettings,
-    quarantine: Quarantine,
-    balancer: Balancer,
-    queue: FairQueue,
-    progress: ProgressCounters,
-    number: int,
-) -> None:
-    socket_class = progress.create_socket_class(number)
+async def serve(shared: SharedParts, number: int) -> None:
+    socket_class = shared.progress.create_socket_class(number)
 
     def create_socket(address: aiohttp.AddrInfoType) -> socket.socket:
         family, kind, protocol, _, _ = address
@@ -159,4 +246,5 @@ async def serve(
         max_field_size=MAX_HEADER_BYTES,
         read_bufsize=READ_BUFFER_BYTES,
     ) as http:
-        await RelayServer(RelayContext(settings, quarantine, balancer, queue, http), progress, number).run()
+        context = RelayContext(shared.settings, shared.quarantine, shared.balancer, shared.queue, http)
+        await RelayServer(context, shared, number).run()

@@ -26,6 +26,11 @@ class SharedLoads:
     def select_row(self, process: int) -> None:
         self._own = self._rows[process]
 
+    def clear_row(self, process: int) -> None:
+        """Forget the loads of a process that has ended."""
+        clear_words(self._rows[process].rank_ids)
+        clear_words(self._rows[process].loads)
+
     def add(self, rank: Target, amount: int) -> bool:
         """Add to a rank's load.
 
@@ -67,6 +72,10 @@ class _LoadRow:
 def allocate_words(count: int) -> memoryview:
     """Allocate 64-bit integers in shared memory. Each is written at once, so a reader never gets half of one."""
     return memoryview(mmap.mmap(-1, count * _WORD_BYTES)).cast("q")
+
+
+def clear_words(words: memoryview) -> None:
+    words.cast("B")[:] = bytes(words.nbytes)
 
 
 def _identify_rank(rank: Target) -> int:

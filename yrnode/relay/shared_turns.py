@@ -14,7 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.shared_loads import allocate_words
+from yrnode.relay.shared_loads import allocate_words, clear_words
 
 SLOTS = 1 << 16
 """The size of the hash tables for clients and ranks, which bounds memory. Two that share a slot count as one."""
@@ -44,6 +44,11 @@ class SharedTurns:
     def select_row(self, process: int) -> None:
         self._own = self._rows[process]
         self._others = [row for row in self._rows if row is not self._own]
+
+    def clear_row(self, process: int) -> None:
+        """Forget the requests of a process that has ended."""
+        self._rows[process].write({})
+        clear_words(self._rows[process].running)
 
     @property
     def wake_socket(self) -> socket.socket:

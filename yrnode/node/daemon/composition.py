@@ -23,8 +23,11 @@ from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.config.programs import name_etcdctl
 from yrnode.model import feature
+from yrnode.model.cause import Reason
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity
+from yrnode.model.snapshot import ComponentView
 from yrnode.node import background, deploy_watch, detectors, traffic_watch
 from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
@@ -423,6 +426,15 @@ def _build_runners(
     name = state.node_name
     owner = InstanceOwner(f"{node.cluster.cluster}/{name}", node.directories.state_dir, node.directories.run_dir)
     standbys = node.add_part(Standbys(state, owner))
+
+    def report_succession(view: ComponentView) -> None:
+        failure = view.succession.failure if view.succession else None
+        if failure is None:
+            metrics.count_restart(view.name, view.tier.value, Reason.OPERATOR)
+        event = EventType.SUCCESSOR_FAILED if failure else EventType.READY
+        if cause := failure or view.cause:
+            node.events.emit(view.name, event, cause, instance=view.instance, generation=view.generation)
+
     context = RunnerContext(
         state,
         owner,
@@ -430,6 +442,7 @@ def _build_runners(
         report_removed=metrics.count_leftovers,
         stop_traffic=routing.stop_traffic,
         prepare_hand_over=standbys.prepare_hand_over,
+        report_succession=report_succession,
     )
     etcd = EtcdContext(
         node.credentials,

@@ -163,6 +163,7 @@ class NodeHandle:
             "drain_s": drain_s,
             "unfinished_requests": None,
             "check_notes": restart_check.describe_gaps(checks),
+            "successors": operator_requests.list_successors(resolved),
         }
         if dry_run:
             if resolved.verb is verbs.STOP:

@@ -98,6 +98,7 @@ def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str
         instance = runner.adopt_instance(record) if record is not None else None
         if instance is not None:
             node_state.adopt_component(_create_view(runner.view, instance, time.monotonic()))
+            runner.continue_adoption()
     except Exception as e:
         # The other components are still adopted. The clean-up before the next start ends this one's processes.
         log.exception("%s: cannot be adopted", runner.name)

@@ -36,6 +36,7 @@ from yrnode.policy.cluster.operator_requests import (
 )
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
+from yrnode.policy.components.successors import restarts_by_successor
 from yrnode.policy.operator import impact as impacts
 from yrnode.policy.operator.obstacles import list_obstacles
 from yrnode.policy.operator.verbs import (
@@ -111,6 +112,13 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
     }
 
 
+def list_successors(request: ResolvedRequest) -> list[str]:
+    """Return the components that the request replaces without a stop."""
+    snapshot = request.snapshot
+    components = (snapshot.components[name] for name in request.singles if request.verb is RESTART)
+    return [c.name for c in components if should_run(c, snapshot) and restarts_by_successor(c, snapshot)]
+
+
 def _list_stopping_workers(request: ResolvedRequest, impact: impacts.Impact) -> tuple[str, ...]:
     """Return the nodes whose cache workers the request interrupts."""
     snapshot = request.snapshot
@@ -147,7 +155,7 @@ def apply_request(
         if not verb.starts:
             node_state.request_stop(name, cause)
         elif verb.stops or not component.should_run or component.state is ComponentState.FAILED:
-            node_state.request_restart(name, cause)
+            node_state.request_restart(name, cause, drain_s)
 
 
 def _stop_groups(

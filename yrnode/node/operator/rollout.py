@@ -80,7 +80,8 @@ def request_rollout(
     plan = rollout_plan.plan_rollout(step.target, snapshot, step.node)
     unfinished = _validate_step(step, plan, snapshot, accepted or {})
     drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
-    router_drain_s = step.drain_s if step.target == ROUTER and step.node and not plan.has_outage else 0.0
+    router_drains = step.target == ROUTER and (step.node or rollout_plan.replaces_relay(snapshot))
+    router_drain_s = step.drain_s if router_drains and not plan.has_outage else 0.0
     answer: RolloutPlanJson = {
         "target": plan.target,
         "joined": dict(plan.joined),

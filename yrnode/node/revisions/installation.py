@@ -229,7 +229,7 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
         if is_new and view.state in (ComponentState.STOPPED, ComponentState.BACKOFF, ComponentState.FAILED):
             view = replace(view, state=ComponentState.STOPPED, deadline=None, failure_count=0, cleanup_blocker=None)
         checks = {check.name: view.checks.get(check.name, CheckHistory()) for check in spec.checks}
-        views.append(replace(view, spec=spec, checks=checks))
+        views.append(replace(view, spec=spec, checks=checks, early_revision="" if is_new else view.early_revision))
     order = {spec.name: at for at, spec in enumerate(revisions.rendered[revisions.current].specs)}
     views.sort(key=lambda view: (view.tier.order, order.get(view.name, len(order))))
     state.components = {view.name: view for view in views}

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.event import EventType
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
+from yrnode.model.lifecycle import RUNNING
 from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
@@ -18,7 +20,7 @@ from yrnode.node.problems import report_problems
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
-from yrnode.policy.components.routers import get_entrance
+from yrnode.policy.components.routers import FINISH_REQUESTS_S, get_entrance
 from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.protocol.messages import (
@@ -60,6 +62,8 @@ class RelayLink:
     observe_totals: Callable[[Sequence[RelayReport]], None] = lambda _: None
     requests: RecentRequests = field(default_factory=RecentRequests)
     _reports: Sequence[RelayReport] = ()
+    _other_reports: Sequence[RelayReport] = ()
+    """Those of the instances beside the active one."""
     _late_until: float = 0.0
     _long_waits: dict[str, tuple[float, Cause]] = field(default_factory=dict)
     """By the groups for which requests have waited: when that was reported last, and the problem."""
@@ -71,6 +75,7 @@ class RelayLink:
         return {
             **build_relay_state(snapshot),
             **self._build_key_update(),
+            **_describe_active(snapshot),
             **build_routes(self.get_cluster(), snapshot.relay_backends),
             "access": rules,
             "access_log": build_log_settings(self.get_cluster(), snapshot),
@@ -79,12 +84,37 @@ class RelayLink:
     def _build_key_update(self) -> RelayRoutes:
         """Return the named keys only while a process reports others, because there may be thousands."""
         keys = self.state.named_keys
-        if keys is None or all(report.get("keys_digest", keys.digest) == keys.digest for report in self._reports):
+        reports = (*self._reports, *self._other_reports)
+        if keys is None or all(report.get("keys_digest", keys.digest) == keys.digest for report in reports):
             return {}
         by_hash = {each: NamedKeyEntry(name=key.name, models=list(key.models)) for each, key in keys.valid.items()}
         return {"named_keys": {"by_hash": by_hash, "digest": keys.digest, "sent_at": time.monotonic()}}
 
-    def _record_key_digest(self, reports: Sequence[RelayReport]) -> None:
+    def record_other_reports(self, reports: Mapping[str, Sequence[RelayReport]], prepared: Collection[str]) -> None:
+        """Record the reports of the other instances. `prepared`: those that have all ranks and rules."""
+        self._other_reports = [report for own in reports.values() for report in own]
+        now = time.monotonic()
+        with self.state.catch("request records"):
+            ended = (sample for report in self._other_reports for sample in report["samples"])
+            self.requests.add(_load_samples(ended, now), now)
+        self._record_key_digest()
+        digests = {report.get("keys_digest") for report in self._reports}
+        self.state.prepared_relays = frozenset(
+            instance
+            for instance in prepared
+            if {report.get("keys_digest") for report in reports[instance]} == digests
+        )
+
+    def record_end(self) -> None:
+        """Record that the check of an instance has ended. Nothing changes if a successor has taken over."""
+        if not any(view.spec.is_relay and view.state in RUNNING for view in self.state.components.values()):
+            self._other_reports = ()
+            self.record_reports(())
+            self.record_delivery(None)
+
+    def _record_key_digest(self) -> None:
+        # A revocation counts only once it has also reached the relays that leave.
+        reports = (*self._reports, *self._other_reports) if self._reports else ()
         digests = {report.get("keys_digest", OUTDATED_RELAY) for report in reports}
         digest = digests.pop() if len(digests) == 1 else ""
         if digest != self.state.relay_keys:
@@ -121,8 +151,10 @@ class RelayLink:
         # An error in what only describes the traffic must not fail the relay's check.
         with state.catch("request records"):
             self._record_requests(reports)
-        reports = self._reports = _select_latest(reports, self._reports)
-        self._record_key_digest(reports)
+        reports = _select_latest(reports, self._reports)
+        self._report_replacements(reports)
+        self._reports = reports
+        self._record_key_digest()
         if not reports:
             self._late_until = 0.0
             self._record_router_key(is_outdated=False)
@@ -146,6 +178,13 @@ class RelayLink:
             problems = {request.fingerprint: _explain(request, relay) for request in requests}
             report_problems(state, self.events, "relay", problems)
             state.wake.set()
+
+    def _report_replacements(self, reports: Sequence[RelayReport]) -> None:
+        for number, (report, earlier) in enumerate(zip(reports, self._reports, strict=False)):
+            if report.get("replacements", 0) > earlier.get("replacements", 0):
+                relay = get_entrance(self.state.create_snapshot(time.monotonic()))
+                message = f"process {number} has ended, and its open requests are lost; see yrnode logs {relay}"
+                self.events.emit(relay, EventType.PROCESS_REPLACED, Cause(Reason.EXITED, message))
 
     def _record_requests(self, reports: Sequence[RelayReport]) -> None:
         now = time.monotonic()
@@ -214,7 +253,20 @@ def _select_latest(reports: Sequence[RelayReport], known: Sequence[RelayReport])
     """
     if len(reports) != len(known):
         return reports
-    return [max(pair, key=lambda report: report.get("cpu_s", 0.0)) for pair in zip(reports, known, strict=True)]
+    return [max(pair, key=_get_report_time) for pair in zip(reports, known, strict=True)]
+
+
+def _get_report_time(report: RelayReport) -> float:
+    # Delete the default in 0.8.0.
+    return report.get("reported_at", report.get("cpu_s", 0.0))
+
+
+def _describe_active(snapshot: Snapshot) -> RelayRoutes:
+    relay = snapshot.components.get(get_entrance(snapshot))
+    if relay is None or not relay.instance:
+        return {}
+    drain_s = relay.succession.drain_s if relay.succession else FINISH_REQUESTS_S
+    return {"active": {"instance": relay.instance, "drain_s": drain_s, "sent_at": snapshot.now}}
 
 
 def _explain(request: DeadlyRequest, component: str) -> Cause:

@@ -13,6 +13,9 @@ NodeState, and wakes the loop, which decides on the next operation. Example: a w
 A rank is also removed from the router before it stops. When yrnode is restarted, the components keep running, and the
 new runner adopts the instance: it watches the processes and runs the checks as if it had started them.
 
+A relay's instances may overlap. A planned restart starts a `Successor` first. After a crash, the `KeptPort` goes to
+the next instance, and the remaining processes finish their requests.
+
 An error of yrnode itself is an event at once. A clean-up or stop is then repeated, and a start counts as failed.
 """
 
@@ -29,13 +32,17 @@ from yrnode.explain.incidents.fault_reports import add_logged_error, answers_wit
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.succession import Succession
 from yrnode.node import background
+from yrnode.node.runner.kept_port import KeptPort
 from yrnode.node.runner.prober import Prober
 from yrnode.node.runner.start_preparation import prepare_start
+from yrnode.node.runner.successor import Successor
 from yrnode.node.state import NodeState
-from yrnode.policy.components import mounts, routers
+from yrnode.policy.components import mounts, routers, successors
+from yrnode.policy.components.component import should_run
 from yrnode.process import process_table, termination
 from yrnode.process.adoption import adopt_instance
 from yrnode.process.cleanup import component_cleanup
@@ -71,6 +78,8 @@ class RunnerContext:
     """Called before a running instance is stopped, with the component's name and whether it is killed."""
     prepare_hand_over: Callable[[ComponentSpec], HandOver | None]
     """Finds a waiting process that can become the next instance."""
+    report_succession: Callable[[ComponentView], None] = lambda _: None
+    """Called when a successor serves or has failed."""
     check_offsets: Iterator[float] = field(default_factory=spread_offsets)
 
 
@@ -88,6 +97,9 @@ class ComponentRunner:
         self.instance: Instance | None = None
         """The present instance. None once it is being stopped."""
         self._stopping_instance: Instance | None = None
+        self._successor: Successor | None = None
+        self._port = KeptPort()
+        self._fetching_port: asyncio.Task[None] | None = None
         self._may_have_strays = False
         """After an error, processes may run that no instance knows."""
         self._prober: Prober | None = None
@@ -104,7 +116,7 @@ class ComponentRunner:
     @property
     def watched_pids(self) -> set[int]:
         """The processes whose exit codes the instances read themselves."""
-        instances = (self.instance, self._stopping_instance)
+        instances = (self.instance, self._stopping_instance, self._successor.instance if self._successor else None)
         return {pid for instance in instances if instance is not None for pid in instance.watched_pids}
 
     def start_operation(self, operation: ComponentOperation, values: Mapping[str, str]) -> None:
@@ -112,7 +124,13 @@ class ComponentRunner:
         match operation:
             case ComponentOperation.CLEAN:
                 prepare = partial(
-                    prepare_start, self.name, self._node_state, self.owner, self.hooks, self._count_removed
+                    prepare_start,
+                    self.name,
+                    self._node_state,
+                    self.owner,
+                    self.hooks,
+                    self._count_removed,
+                    self._port,
                 )
                 self._run_in_background("clean-up", prepare)
             case ComponentOperation.START:
@@ -121,10 +139,26 @@ class ComponentRunner:
                 self._run_in_background("start", partial(self._start, self.view.spec, values))
             case ComponentOperation.MARK_READY:
                 self._node_state.reset_checks(self.name)
+                self._keep_port(self.instance)
+            case ComponentOperation.START_SUCCESSOR if self.view.succession:
+                self._run_in_background("successor", partial(self._replace_instance, self.view.succession))
+            case ComponentOperation.FINISH_STOP | ComponentOperation.FAIL if self._port.fits(self.view.spec):
+                # The stop began as that of a crash, but no instance follows.
+                if operation is ComponentOperation.FAIL or not should_run(self.view, self._create_snapshot()):
+                    self._port.release()
+                    self._run_in_background("stop", partial(self._stop, self._operation, None))
             case ComponentOperation.STOP:
+                cause = self.view.stop_cause
+                if cause is not None and cause.is_problem and self.view.ready_at is not None:
+                    self._port.release_later()
+                else:
+                    self._port.release()
                 self._stopping_instance = self.instance
                 self._run_in_background("stop", partial(self._stop, self._operation, self._prober))
                 self.instance = self._prober = self._saving_ready = None
+
+    def _create_snapshot(self) -> Snapshot:
+        return self._node_state.create_snapshot(time.monotonic())
 
     def _run_in_background(self, step: str, work: background.Work) -> None:
         self._operation = background.start_task(f"{self.name} {step}", work, may_end=True)
@@ -153,8 +187,7 @@ class ComponentRunner:
         spec = self.hooks.complete_spec(spec)
         values = {**values, **self.hooks.argument_values}
         hand_over = self._context.prepare_hand_over(spec)
-        self.is_launching = True
-        try:
+        with self._launching(spec) as stdin:
             instance, process = await asyncio.to_thread(
                 launch_instance,
                 spec,
@@ -165,9 +198,8 @@ class ComponentRunner:
                 group_generation=view.group_generation,
                 instance_id=view.instance,
                 hand_over=hand_over,
+                stdin=stdin,
             )
-        finally:
-            self.is_launching = False
         # Stored first, so that the stop after an error finds it.
         if self.view.state is ComponentState.STOPPING:
             self._stopping_instance = instance
@@ -177,6 +209,16 @@ class ComponentRunner:
         self._record_launch(instance)
         if instance is self.instance:
             self._supervise(instance)
+
+    @contextlib.contextmanager
+    def _launching(self, spec: ComponentSpec) -> Iterator[int]:
+        """Mark a launch as in progress, and provide its stdin."""
+        self.is_launching = True
+        try:
+            with self._port.open_stdin(spec) as stdin:
+                yield stdin
+        finally:
+            self.is_launching = False
 
     def _record_launch(self, instance: Instance) -> None:
         self._node_state.record_launch(self.name, instance.id, instance.pid, instance.record.started_ticks)
@@ -192,6 +234,11 @@ class ComponentRunner:
             raise
         self.instance = instance
         return instance
+
+    def continue_adoption(self) -> None:
+        """Do for an adopted instance what follows the start of one that is ready."""
+        if self.view.state is ComponentState.READY:
+            self._keep_port(self.instance)
 
     def _supervise(self, instance: Instance) -> None:
         instance.on_error = partial(self._fail_instance, "watch")
@@ -248,6 +295,7 @@ class ComponentRunner:
             self.explaining_exit = background.start_once(f"{self.name} exit", explain())
 
     def _record_exit(self, cause: Cause, at: float) -> None:
+        self._port.release_later()
         self._node_state.record_exit(self.name, cause, at)
         self._node_state.wake.set()
 
@@ -257,6 +305,69 @@ class ComponentRunner:
             self._saving_ready = background.start_once(f"{self.name} record", _save_ready_at(self.instance, now))
             self._saving_ready.add_done_callback(lambda _: self._node_state.wake.set())
         return self._saving_ready is None or self._saving_ready.done()
+
+    # Overlapping instances
+
+    def _keep_port(self, instance: Instance | None) -> None:
+        """Fetch the listening socket of an instance that serves, if its program lends one."""
+        if instance is None or (directory := instance.spec.instances_dir) is None:
+            return
+
+        async def fetch() -> None:
+            lends_port = await self._port.fetch(instance.spec, directory / instance.id)
+            if instance is not self.instance or self.view.exit_cause is not None:
+                self._port.release_later()
+            self._node_state.record_lent_port(self.name, instance.id, lends_port)
+            self._node_state.wake.set()
+
+        self._node_state.record_lent_port(self.name, instance.id, None)
+        self._fetching_port = background.start_once(f"{self.name} port", fetch())
+
+    async def _replace_instance(self, succession: Succession) -> None:
+        """Start a successor, and let it take over. A stop of the component ends the attempt."""
+        spec = successors.find_spec(self.view, succession.revision, self._create_snapshot()) or self.view.spec
+        successor = self._successor = Successor(spec, self.owner, self.hooks)
+        try:
+            failure = await self._start_successor(successor, succession)
+        except LaunchError as e:
+            failure = Cause(e.reason, str(e), "", self.name)
+        except Exception as e:
+            background.report_error(f"{self.name} successor", e, "keeping the present instance")
+            failure = Cause(Reason.INTERNAL_ERROR, f"cannot start: {e!r}", "", self.name)
+        if successor.instance is None or successor.instance is not self.instance:
+            with background.continue_after_error(f"{self.name} successor"):
+                await successor.discard()
+        self._successor = None
+        if self.instance is not None:
+            if failure is not None:
+                self._node_state.record_failed_succession(self.name, succession, failure)
+            self._context.report_succession(self.view)
+
+    async def _start_successor(self, successor: Successor, succession: Succession) -> Cause | None:
+        """Return why the successor has failed, or None if it serves or is not needed any more."""
+        earlier, prober, state = self.instance, self._prober, self._node_state
+        if earlier is None or prober is None:
+            return None
+        with self._launching(earlier.spec) as stdin:
+            instance = await successor.launch(self.view.generation + 1, stdin)
+        failure = await successor.wait_until(
+            instance, lambda: instance.id in state.prepared_relays or self.instance is not earlier
+        )
+        if failure is None and self.instance is earlier:
+            await successor.replace_record(instance)
+        if failure is not None or self.instance is not earlier:
+            return failure
+        earlier.close()
+        self.instance = instance
+        self._record_launch(instance)
+        cause = Cause(Reason.READY, f"has taken over from instance {earlier.id}, which finishes its requests")
+        state.record_takeover(self.name, succession, cause, time.monotonic())
+        self._supervise(instance)
+        self.update_checks()
+        self._keep_port(instance)
+        successor.report_exit_to(self._handle_exit)
+        await prober.close()
+        return None
 
     # Stop
 
@@ -271,11 +382,13 @@ class ComponentRunner:
         if (instance := self._stopping_instance) is not None:
             await self._stop_instance(instance)
         self._stopping_instance = None
+        # Earlier instances may still be finishing their requests.
+        self._may_have_strays |= self.view.spec.instances_dir is not None and not self._port.fits(self.view.spec)
         await self._end_strays()
         self._node_state.record_full_stop(self.name)
 
     async def _stop_instance(self, instance: Instance) -> None:
-        grace_s = routers.choose_stop_grace_s(self.view, self._node_state.create_snapshot(time.monotonic()))
+        grace_s = routers.choose_stop_grace_s(self.view, self._create_snapshot())
         must_kill = False
         reading = None
         with background.continue_after_error(f"{self.name} log"):
@@ -283,14 +396,19 @@ class ComponentRunner:
         with background.continue_after_error(f"{self.name} pre-stop"):
             must_kill = self.hooks.must_kill()
             await self._context.stop_traffic(self.name, must_kill)
-        while remaining := await self._end_processes(instance, must_kill, grace_s):
+        # The other processes of a relay keep their streams if its first one has exited.
+        may_remain = self._port.fits(self.view.spec) and self.view.exit_cause is not None
+        while not may_remain and (remaining := await self._end_processes(instance, must_kill, grace_s)):
             await self._wait_for_remaining(remaining)
         if reading is not None:
             # The group may start, and so name its culprit, as soon as all ranks have stopped.
             await asyncio.wait([reading])
         with background.continue_after_error(f"{self.name} leftovers"):
             instance.close()
-            await asyncio.to_thread(remove_instance_leftovers, instance, self.owner, self._count_removed)
+            if self._port.fits(self.view.spec):
+                await asyncio.to_thread(instance.remove_record)
+            else:
+                await asyncio.to_thread(remove_instance_leftovers, instance, self.owner, self._count_removed)
 
     def _begin_reading_error(self, instance: Instance) -> asyncio.Task[None] | None:
         """Begin to read the error in a rank's log, if its group has failed.
@@ -340,8 +458,11 @@ class ComponentRunner:
 
     async def close(self) -> None:
         """Stop watching the component, which keeps running."""
-        if self.is_launching and self._operation is not None:
+        if (self.is_launching or self._successor is not None) and self._operation is not None:
             self._operation.cancel()
+        if self._fetching_port is not None:
+            self._fetching_port.cancel()
+        self._port.release()
         if self._node_state.shutting_down and self._may_have_strays:
             # A component that could not be adopted counts as stopped.
             with background.continue_after_error(f"{self.name} stop"):

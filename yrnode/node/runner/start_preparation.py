@@ -9,6 +9,7 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import list_marked_names
 from yrnode.node import background
+from yrnode.node.runner.kept_port import KeptPort
 from yrnode.node.state import NodeState
 from yrnode.process import directories
 from yrnode.process.cleanup import component_cleanup
@@ -24,11 +25,20 @@ MAX_CLEANUP_DELAY_S = 5.0
 
 
 async def prepare_start(
-    name: str, state: NodeState, owner: InstanceOwner, hooks: LifecycleHooks, count_removed: CountRemoved
+    name: str,
+    state: NodeState,
+    owner: InstanceOwner,
+    hooks: LifecycleHooks,
+    count_removed: CountRemoved,
+    port: KeptPort,
 ) -> None:
     """Wait for the conditions of every start, and those of the hooks. Only a configuration error ends the waiting."""
 
     async def remove_leftovers() -> Cause | None:
+        if port.fits(state.components[name].spec):
+            # The processes of earlier instances finish their requests, and then end by themselves.
+            return None
+        port.release()
         names = list_marked_names(view.spec for view in state.components.values())
         return await component_cleanup.clean_up_component(state.components[name].spec, owner, names, count_removed)
 

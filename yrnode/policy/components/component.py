@@ -24,6 +24,7 @@ from yrnode.policy.components import (
     routers,
     services,
     start_limit,
+    successors,
 )
 from yrnode.policy.components.hang import find_hang
 from yrnode.policy.components.start_blockers import find_revision_blocker
@@ -48,6 +49,8 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> ComponentActi
         if state is ComponentState.STOPPED or (state in RUNNING and not may_stop(component, snapshot)):
             return None
         return ComponentAction(ComponentOperation.STOP, component.name, _get_stop_cause(component, snapshot))
+    if successors.restarts_by_successor(component, snapshot):
+        return successors.decide_start(component, snapshot) or _decide_by_health(component, snapshot)
     if _must_stop_for_revision(component, snapshot):
         revision = name_revision(snapshot.revisions.assigned.get(component.spec.rollout_target, ""))
         cause = Cause(Reason.OPERATOR, f"restarts with {revision}")
@@ -80,8 +83,8 @@ def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> boo
     stops_alone = component.state in RUNNING and (
         target == component.name or component.tier is Tier.RELAY or is_replaced
     )
-    return (stops_alone or component.state is ComponentState.CLEANING) and snapshot.revisions.must_replace(
-        component.spec
+    return (stops_alone or component.state is ComponentState.CLEANING) and successors.must_replace(
+        component, snapshot
     )
 
 
@@ -289,7 +292,7 @@ def _is_about_to_stop(component: ComponentView, snapshot: Snapshot) -> bool:
     if component.restart_request is not None or (group is not None and group.restart_request is not None):
         return True
     is_stopping = component.state is ComponentState.STOPPING or not should_run(component, snapshot)
-    is_stopping |= component.tier is Tier.RELAY and snapshot.revisions.must_replace(component.spec)
+    is_stopping |= component.tier is Tier.RELAY and successors.must_replace(component, snapshot)
     return is_stopping or (group is not None and group.record.state is not GroupState.RUNNING)
 
 
@@ -302,6 +305,10 @@ def _decide_when_running(component: ComponentView, snapshot: Snapshot) -> Compon
     group = _get_group(component, snapshot) or snapshot.groups.get(component.spec.cache_group or "")
     if group is not None and group.must_stop(component):
         return ComponentAction(ComponentOperation.STOP, component.name, get_member_cause(component, group, snapshot))
+    return _decide_by_health(component, snapshot)
+
+
+def _decide_by_health(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     if not operator_requests.is_component_paused(component, snapshot):
         # All failures of a rank but an exit are handled by its group.
         cause = component.exit_cause if component.spec.group else find_failure(component, snapshot)

@@ -124,7 +124,10 @@ def may_install(target: str, members: Iterable[ComponentView], snapshot: Snapsho
     if revision not in revisions.rendered:
         return False
     stays_here = target in revisions.component_targets and revisions.rendered[revision].list_specs(target)
-    if stays_here and not revisions.needs_restart(target, revisions.installed.get(target, ""), revision):
-        return True
-    replaced = (member for member in members if revisions.must_replace(member.spec))
+    is_live = stays_here and not revisions.needs_restart(target, revisions.installed.get(target, ""), revision)
+    replaced = (
+        member
+        for member in members
+        if (member.early_revision or not is_live) and revisions.must_replace(member.spec, member.early_revision)
+    )
     return not any(member.state in (*WITH_PROCESS, ComponentState.CLEANING) for member in replaced)

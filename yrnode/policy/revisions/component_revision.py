@@ -11,8 +11,9 @@ from dataclasses import replace
 from yrnode.model.action import Catch, SaveRollout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster.operator_requests import is_paused
+from yrnode.policy.components.successors import find_failed_rollout
 from yrnode.policy.revisions import trial
 from yrnode.policy.revisions.spare_rollouts import is_idle_spare
 
@@ -37,10 +38,12 @@ def _roll_out(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRollout
 def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRollout | None:
     component = snapshot.components.get(name)
     good = snapshot.revisions.rendered.get(state.good)
-    if component is None or snapshot.revisions.is_outdated(name):
+    if component is None:
         return None
-    can_return = state.may_return and good and good.list_specs(name)
     parts = [part for part in snapshot.components.values() if part.spec.rollout_target == name]
+    if snapshot.revisions.is_outdated(name):
+        return _keep_installed(name, state, parts, snapshot)
+    can_return = state.may_return and good and good.list_specs(name)
     if can_return and (cause := next(filter(None, (trial.find_component_failure(p, snapshot) for p in parts)), None)):
         reason = str(replace(cause, node=snapshot.node_name))
         return SaveRollout(name, state.return_to_good(reason))
@@ -48,3 +51,14 @@ def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRol
     if is_ready and (proven := trial.record_success(state, component.ready_at, snapshot.now)):
         return SaveRollout(name, proven)
     return None
+
+
+def _keep_installed(
+    name: str, state: RolloutState, parts: list[ComponentView], snapshot: Snapshot
+) -> SaveRollout | None:
+    """Return to the revision that still serves, if the successor with the new one has failed."""
+    cause = next(filter(None, (find_failed_rollout(part, snapshot) for part in parts)), None)
+    if cause is None or state.revision != snapshot.revisions.assigned[name]:
+        return None
+    reason = f"{replace(cause, node=snapshot.node_name)}; the previous relay keeps serving"
+    return SaveRollout(name, replace(state, good=snapshot.revisions.installed[name]).return_to_good(reason))

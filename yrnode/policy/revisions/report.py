@@ -42,7 +42,8 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
             is_outdated = revisions.installed.get(name) != state.revision
             is_ending = is_outdated or (view.exit_cause is not None and view.state in RUNNING)
             shown = ComponentState.STOPPING if is_ending else view.state
-            components[name] = ComponentRollout(state, shown, should_run(view, snapshot))
+            lends_port = name == ROUTER and any(part.lends_port for part in routers.list_parts(snapshot))
+            components[name] = ComponentRollout(state, shown, should_run(view, snapshot), lends_port)
     start_s = {
         name: round(seconds)
         for name, seconds in snapshot.start_times.groups.items()

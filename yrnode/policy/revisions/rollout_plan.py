@@ -86,11 +86,11 @@ def _stops_last_router(member: str, snapshot: Snapshot) -> bool:
     """Whether clients lose their router. `member`: empty for all steps together."""
     revisions = snapshot.revisions
     if not revisions.has_router_on_each_node:
-        return closes_router_port(revisions.assigned[ROUTER], snapshot)
+        return closes_router_port(revisions.assigned[ROUTER], "", snapshot)
     for status in list_target_statuses(snapshot):
         if status.name != ROUTER or member not in ("", status.node):
             continue
-        stops = status.is_removed or closes_router_port(status.rollout.revision, snapshot)
+        stops = status.is_removed or closes_router_port(status.rollout.revision, status.node, snapshot)
         has_new_port = not status.is_removed and any(change.key == "router.port" for change in status.changes)
         has_new_scheme = not status.is_removed and changes_router_scheme(status.rollout.revision, snapshot)
         if has_new_port or has_new_scheme or (stops and not list_other_serving_routers(status.node, snapshot)):
@@ -105,12 +105,31 @@ def changes_router_scheme(running: str, snapshot: Snapshot) -> bool:
     return old is not None and new is not None and bool(old.nodes) and old.has_tls != new.has_tls
 
 
-def closes_router_port(running: str, snapshot: Snapshot) -> bool:
-    """Whether the process that has it restarts for the current revision."""
+def closes_router_port(running: str, node: str, snapshot: Snapshot) -> bool:
+    """Whether the process that has it stops for the current revision. `node`: empty for a single router."""
     revisions = snapshot.revisions
-    return revisions.needs_restart(ROUTER, running, revisions.current) and not revisions.keeps_relay(
+    if not revisions.needs_restart(ROUTER, running, revisions.current) or revisions.keeps_relay(
         running, revisions.current
-    )
+    ):
+        return False
+    return not has_successor_for(running, node, snapshot)
+
+
+def replaces_relay(snapshot: Snapshot) -> bool:
+    """Whether the relay of a single router gets a successor with the current revision."""
+    revisions = snapshot.revisions
+    running = revisions.assigned.get(ROUTER, "")
+    restarts = revisions.needs_restart(ROUTER, running, revisions.current)
+    keeps_relay = revisions.keeps_relay(running, revisions.current)
+    return restarts and not keeps_relay and has_successor_for(running, "", snapshot)
+
+
+def has_successor_for(running: str, node: str, snapshot: Snapshot) -> bool:
+    """Whether the node's relay can pass its port to one with the current revision."""
+    reports = collect_revision_reports(snapshot).items()
+    reported = (report.components.get(ROUTER) for name, report in reports if node in ("", name))
+    lends_port = any(router is not None and router.lends_port for router in reported)
+    return lends_port and snapshot.revisions.keeps_listener(running, snapshot.revisions.current)
 
 
 def may_serve(name: str, snapshot: Snapshot) -> bool:

@@ -18,7 +18,7 @@ from yrnode.config.router import Router
 from yrnode.model.check_params import RelayParams
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.spec import INSTANCE_PLACEHOLDER, CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program
@@ -64,14 +64,12 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls", "fair_queue")},
     )
     tls_files = [str(router.tls.cert), str(router.tls.key)] if router.tls else []
-    params = RelayParams(
-        sockets=settings.list_sockets(), progress_socket=settings.progress_socket, tls_files=tls_files
-    )
+    params = RelayParams(instances_dir=str(run_dir), tls_files=tls_files)
     spec = ComponentSpec(
         name,
         name,
         tier,
-        build_command(settings),
+        (*build_command(settings), INSTANCE_PLACEHOLDER),
         environment.filter_environment(host.caller_env) | ALLOCATOR,
         host.get_working_dir(name),
         host.get_log_file(name),
@@ -84,6 +82,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         starts_without=tuple(Tier),
         account=find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir),
         is_relay=True,
+        instances_dir=run_dir,
     )
     return [spec]
 

@@ -1,6 +1,7 @@
 """Check each process of the relay by giving it the state, and reading its report.
 
-A process that reports late is only busy while its progress counter rises.
+A process that reports late is only busy while its progress counter rises. The node's other instances of the relay
+get the state too, but their reports do not affect the result: a successor that prepares, and those that leave.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Protocol
 
@@ -22,7 +23,14 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.router.relay_certificate import RelayCertificate
-from yrnode.relay.protocol.messages import MAX_REPORT_BYTES, RelayClusterState, RelayReport
+from yrnode.relay.protocol.instances import list_instance_sockets
+from yrnode.relay.protocol.messages import (
+    MAX_REPORT_BYTES,
+    PROGRESS_SOCKET,
+    RelayClusterState,
+    RelayReport,
+    suffices_to_serve,
+)
 from yrnode.util.timing import run_with_timeout
 
 SAMPLES_PER_TIMEOUT = 10
@@ -38,9 +46,15 @@ class RelayOwner(Protocol):
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None: ...
 
+    def record_other_reports(
+        self, reports: Mapping[str, Sequence[RelayReport]], prepared: Collection[str]
+    ) -> None: ...
+
+    def record_end(self) -> None: ...
+
     def record_late_report(self) -> None: ...
 
-    def record_delivery(self, delivered: RelayClusterState | None) -> None: ...
+    def record_delivery(self, delivered: RelayClusterState) -> None: ...
 
 
 class RelayHealthCheck(Check):
@@ -49,6 +63,8 @@ class RelayHealthCheck(Check):
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
         self._exchanges: deque[asyncio.Task[CheckResult]] = deque()
+        self._other_exchanges: set[asyncio.Task[None]] = set()
+        self._has_others = True
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         owner: RelayOwner = self.context.shared[RelayOwner]
@@ -56,20 +72,32 @@ class RelayHealthCheck(Check):
         certificate = self.context.get_shared(RelayCertificate, *files)
         if files:
             await certificate.refresh(*map(Path, files))
+        try:
+            others = await asyncio.to_thread(_list_sockets, Path(self.params["instances_dir"]))
+        except OSError as e:
+            return classify_request_error(e, f"its sockets cannot be listed: {describe_request_error(e)}")
+        # Delete in 0.8.0: a relay of 0.6.0 has no directory of its own.
+        sockets = others.pop(subject.instance, None) or others.pop("", None)
+        if sockets is None:
+            return fail("its processes have no sockets")
         state = owner.build_relay_state()
         state["certificate"] = certificate.pem
-        reports = [asyncio.create_task(exchange_state(path, state)) for path in self.params["sockets"]]
+        reports = [asyncio.create_task(exchange_state(path, state)) for path in sockets]
+        if others or self._has_others:
+            self._has_others = bool(others)
+            self._other_exchanges.add(task := asyncio.create_task(self._exchange_with_others(others, state)))
+            task.add_done_callback(self._other_exchanges.discard)
         exchange = asyncio.create_task(self._evaluate_reports(reports, state, certificate))
         self._exchanges.append(exchange)
         if len(self._exchanges) > MAX_OPEN_EXCHANGES:
             self._exchanges.popleft().cancel()
-        if busy := await self._wait_unless_busy(exchange, reports):
+        if busy := await self._wait_unless_busy(exchange, reports, sockets[0].with_name(PROGRESS_SOCKET)):
             owner.record_late_report()
             return ok(f"it is busy: {busy} of {len(reports)} processes report late, but transfer data")
         return exchange.result()
 
     async def _wait_unless_busy(
-        self, exchange: asyncio.Task[CheckResult], reports: Sequence[asyncio.Task[RelayReport]]
+        self, exchange: asyncio.Task[CheckResult], reports: Sequence[asyncio.Task[RelayReport]], progress_socket: Path
     ) -> int:
         """Return 0 at the end of the exchange, or the number of late processes once each has made progress."""
         samples: list[list[int]] = []
@@ -78,17 +106,17 @@ class RelayHealthCheck(Check):
             await asyncio.wait([exchange], timeout=self.spec.timeout_s / SAMPLES_PER_TIMEOUT)
             if exchange.done():
                 return 0
-            if len(counts := await self._read_progress()) == len(reports):
+            if len(counts := await self._read_progress(progress_socket)) == len(reports):
                 samples.append(counts)
             late = [number for number, report in enumerate(reports) if not report.done()]
             has_progress = samples and all(samples[-1][number] != samples[0][number] for number in late)
             if late and has_progress and time.monotonic() >= busy_at:
                 return len(late)
 
-    async def _read_progress(self) -> list[int]:
+    async def _read_progress(self, path: Path) -> list[int]:
         """Return no counters if they cannot be read."""
         try:
-            return await run_with_timeout(read_progress(self.params["progress_socket"]), self.spec.timeout_s / 2)
+            return await run_with_timeout(read_progress(path), self.spec.timeout_s / 2)
         except (OSError, ValueError, asyncio.TimeoutError):
             return []
 
@@ -111,15 +139,26 @@ class RelayHealthCheck(Check):
             return ok(f"it keeps its last certificate: {certificate.problem}")
         return ok("all its processes report")
 
+    async def _exchange_with_others(self, others: Mapping[str, Sequence[Path]], state: RelayClusterState) -> None:
+        async def collect(sockets: Sequence[Path]) -> list[RelayReport]:
+            exchanges = (run_with_timeout(exchange_state(path, state), self.spec.timeout_s) for path in sockets)
+            results = await asyncio.gather(*exchanges, return_exceptions=True)
+            # The processes of an instance that leaves end one by one.
+            return [result for result in results if not isinstance(result, BaseException)]
+
+        reports = dict(zip(others, await asyncio.gather(*map(collect, others.values())), strict=True))
+        suffices = suffices_to_serve(state, has_tls=bool(self.params["tls_files"]))
+        prepared = [instance for instance in others if suffices and len(reports[instance]) == len(others[instance])]
+        self.context.shared[RelayOwner].record_other_reports(reports, prepared)
+
     async def close(self) -> None:
-        for exchange in self._exchanges:
+        for exchange in (*self._exchanges, *self._other_exchanges):
             exchange.cancel()
         if owner := self.context.shared.get(RelayOwner):
-            owner.record_reports(())
-            owner.record_delivery(None)
+            owner.record_end()
 
 
-async def _open_connection(path: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def _open_connection(path: Path | str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         # Finding the path uses the file system, which could stop the event loop.
@@ -130,23 +169,34 @@ async def _open_connection(path: str) -> tuple[asyncio.StreamReader, asyncio.Str
         raise
 
 
-def _connect(connection: socket.socket, path: str) -> None:
+def _connect(connection: socket.socket, path: Path | str) -> None:
+    with _limit_threads(path):
+        connection.connect(str(path))
+
+
+def _list_sockets(directory: Path) -> dict[str, list[Path]]:
+    with _limit_threads(directory):
+        return list_instance_sockets(directory)
+
+
+@contextmanager
+def _limit_threads(path: Path | str) -> Iterator[None]:
     if not _CONNECTING.acquire(blocking=False):
         raise TimeoutError(f"the directory of {path} does not respond")
     try:
-        connection.connect(path)
+        yield
     finally:
         _CONNECTING.release()
 
 
-async def read_progress(path: str) -> list[int]:
+async def read_progress(path: Path | str) -> list[int]:
     reader, writer = await _open_connection(path)
     with closing(writer):
         counts: list[int] = json.loads(await reader.readline())
         return counts
 
 
-async def exchange_state(path: str, state: RelayClusterState) -> RelayReport:
+async def exchange_state(path: Path | str, state: RelayClusterState) -> RelayReport:
     reader, writer = await _open_connection(path)
     with closing(writer):
         writer.write(json.dumps(state).encode() + b"\n")

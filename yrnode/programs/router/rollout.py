@@ -16,7 +16,7 @@ from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.rendered import RELAY_DIGEST, name_process_digest
+from yrnode.model.rendered import LISTENER_DIGEST, RELAY_DIGEST, name_process_digest
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING, HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 
@@ -50,14 +50,16 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
     if router.hands_off:
         # Delete in 0.8.0: a relay that a release before 0.5.0 has started cannot call both stages.
         own[HANDOFF_SETTING] = True
+    place = {key: own[key] for key in ("node", "port", "user")}
+    listener = {LISTENER_DIGEST: {**place, "relay": (router.relay_host, router.is_relay, bool(router.tls))}}
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
-        return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own})
+        return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own, **listener})
     if router.guard:
         # Delete in 0.8.0: a relay that a release before 0.4.0 has started cannot guard the entry.
         own["guard"] = True
     target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
-    return replace(settings, target=target, parts={RELAY_DIGEST: own})
+    return replace(settings, target=target, parts={RELAY_DIGEST: own, **listener})
 
 
 def _describe_node_by_node(name: str, tier: Tier, router: Router) -> RolloutTarget:

@@ -55,6 +55,14 @@ class LatencyTotals:
         if gaps:
             self._histograms["tpot", api, model].observe(gaps_s / gaps)
 
+    def add_report(self, report: LatencyReport) -> None:
+        """Add the latencies of another process."""
+        for other in report["histograms"]:
+            histogram = self._histograms[other["latency"], other["api"], other["model"]]
+            histogram.sum_s += other["sum_s"]
+            for position, bound in enumerate(BUCKETS):
+                histogram.counts[position] += other["buckets"].get(bound, 0)
+
     def build_report(self) -> LatencyReport:
         histograms = [
             LatencyHistogram(

@@ -1,7 +1,10 @@
 """What the daemon and a relay send each other. Each side must work with that of the previous release.
 
 The daemon connects to the socket of each process, writes a `RelayClusterState` as one line of JSON, and reads a
-`RelayReport`. At the progress socket, it reads one line with the list of the `ProgressCounters`.
+`RelayReport`. At the progress socket, it reads one line with the list of the `ProgressCounters`. The listening
+socket is attached to that line, so that the daemon can give it to the next relay as stdin.
+
+A process that has been replaced writes `TOTALS_PREFIX` and its last `RelayReport` to a socket of the active instance.
 
 `yrnode requests` writes `OPEN_REQUESTS_PREFIX` and a JSON list of handles to the socket of each process. It reads the
 records of the requests that this has cancelled by their handles, or of all open requests if the list is empty.
@@ -10,6 +13,7 @@ records of the requests that this has cancelled by their handles, or of all open
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal, TypedDict
 
 from yrnode.relay.protocol.latencies import LatencyReport
@@ -24,6 +28,11 @@ NODE_HEADER = "x-yrnode-secret"
 """The header in which a daemon sends its credential to the relay of another node."""
 OPEN_REQUESTS_PREFIX = b"open-requests "
 """It is not JSON, so that a relay of an earlier release closes the connection without any effect."""
+TOTALS_PREFIX = b"totals "
+PROGRESS_SOCKET = "p.sock"
+"""The name of the socket that serves the progress counters. It is short, as socket paths have a limit."""
+PROCESS_SOCKETS = "[0-9]*.sock"
+"""The pattern for the names of the processes' sockets."""
 NO_KEY = ""
 """An entry in a group's list of API keys which means that it accepts every client."""
 DEFAULT_CAPACITY = 128
@@ -64,14 +73,19 @@ class RelaySettings:
     """Whether requests must wait until the daemon has sent the `AccessRules`."""
     has_tls: bool = False
     """Whether the relay serves TLS. It then accepts no connection before the daemon has sent the certificate."""
+    instance: str = ""
+    """The ID of this run. Runs overlap, so each has its sockets in a directory with that name below `run_dir`."""
+
+    @property
+    def socket_dir(self) -> Path:
+        return Path(self.run_dir, self.instance)
 
     def list_sockets(self) -> list[str]:
-        return [f"{self.run_dir}/{number}.sock" for number in range(self.processes)]
+        return [f"{self.socket_dir}/{number}.sock" for number in range(self.processes)]
 
     @property
     def progress_socket(self) -> str:
-        """The path of the socket that serves the progress counters. It is short, as socket paths have a limit."""
-        return f"{self.run_dir}/p.sock"
+        return str(self.socket_dir / PROGRESS_SOCKET)
 
     def divide(self, limit: int) -> int:
         """Return one process's share of a limit, which is at least 1."""
@@ -189,6 +203,16 @@ class AccessLogSettings(TypedDict):
     """The size limit for all files of the access log together. 0 turns the log off."""
 
 
+class ActiveInstance(TypedDict):
+    """The instance of this node's relay that accepts new connections. Any other one that has served leaves."""
+
+    instance: str
+    drain_s: float
+    """How long each request of a leaving instance may still take."""
+    sent_at: float
+    """The time on the host's monotonic clock."""
+
+
 class RelayRoutes(TypedDict, total=False):
     """The part of the state by which the relay admits and routes requests."""
 
@@ -217,6 +241,7 @@ class RelayRoutes(TypedDict, total=False):
     """The access rules, or None while the daemon has not determined the API keys."""
     named_keys: NamedKeysUpdate
     """Present only while a process reports another digest."""
+    active: ActiveInstance
 
 
 class RelayClusterState(RelayRoutes):
@@ -249,6 +274,11 @@ class RelayClusterState(RelayRoutes):
 
     Their rejections are always tried on another replica.
     """
+
+
+def suffices_to_serve(state: RelayClusterState, *, has_tls: bool) -> bool:
+    """Return whether a new process can serve with this state and the named keys. A new daemon first sends less."""
+    return "backends" in state and state["access"] is not None and bool(state["certificate"] or not has_tls)
 
 
 class BlockedRequest(TypedDict):
@@ -291,6 +321,10 @@ class AddedReportKeys(TypedDict, total=False):
     """Delete in 0.8.0, and move its keys into `RelayReport`: a relay of 0.6.0 does not send them."""
 
     longest_waits: list[QueueWait]
+    reported_at: float
+    """The time on the host's monotonic clock."""
+    replacements: int
+    """How many earlier processes with the same number have ended in this instance."""
     keys_digest: str
     """The digest of the named keys that the process accepts. Empty until it has received any."""
 

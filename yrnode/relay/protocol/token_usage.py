@@ -73,6 +73,10 @@ class UsageTotals:
             else:
                 counts[_TOKENS_AT + kind] += tokens
 
+    def add_report(self, report: Iterable[Sequence[Any]]) -> None:
+        """Add the usage of another process."""
+        self._rows = {(row.key, row.model): row for row in join_rows([self._rows.values(), report])}
+
     def build_report(self) -> list[UsageRow]:
         return list(self._rows.values())
 
