@@ -73,7 +73,7 @@ def test_two_holders_of_the_virtual_ip_alert(site, watcher):
 def test_long_prompts_are_answered_although_a_path_drops_large_packets(site):
     def ask(number):
         time.sleep(number / 2)
-        body = {"model": MODEL.rpartition("/")[2], "prompt": f"{uuid.uuid4()} {'word ' * 1500}", "max_tokens": 4}
+        body = {"model": MODEL, "prompt": f"{uuid.uuid4()} {'word ' * 1500}", "max_tokens": 4}
         request = urllib.request.Request(
             f"http://{ADDRESS}:8000/v1/completions", json.dumps(body).encode(), site.headers
         )

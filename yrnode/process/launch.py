@@ -79,8 +79,9 @@ def launch_instance(
     if spec.account is not None and spec.account.uid < 0:
         raise LaunchError(f"cannot start {spec.argv[0]}: this host has no user {spec.account.name}")
     instance = instance_id or create_instance_id()
-    values = {**values, INSTANCE_PLACEHOLDER: instance}
     argv = [values.get(argument, argument) for argument in spec.argv]
+    if spec.instances_dir is not None:
+        argv = [argument.replace(INSTANCE_PLACEHOLDER, instance) for argument in argv]
     path = record_path or get_record_path(owner.run_dir, spec.name)
     try:
         record = create_record(spec.name, owner, instance, (generation, group_generation), process_table.read_ticks())

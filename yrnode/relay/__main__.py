@@ -1,6 +1,6 @@
 """The relay's program: fork the processes that serve clients, and replace each one that ends before its time.
 
-It is started as `python -s …/yrnode/relay/__main__.py SETTINGS [INSTANCE]`, where SETTINGS is a `RelaySettings` in
+It is started as `python -s …/yrnode/relay/__main__.py SETTINGS`, where SETTINGS is a `RelaySettings` in
 JSON. With an instance, stdin may be the listening socket of an earlier one.
 """
 
@@ -150,4 +150,4 @@ def main(settings: RelaySettings) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(RelaySettings(**json.loads(sys.argv[1]) | {"instance": "".join(sys.argv[2:])})))
+    sys.exit(main(RelaySettings(**json.loads(sys.argv[-1]))))

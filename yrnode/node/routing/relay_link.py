@@ -11,7 +11,6 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import RUNNING
 from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
@@ -105,9 +104,9 @@ class RelayLink:
             if {report.get("keys_digest") for report in reports[instance]} == digests
         )
 
-    def record_end(self) -> None:
+    def record_end(self, instance: str) -> None:
         """Record that the check of an instance has ended. Nothing changes if a successor has taken over."""
-        if not any(view.spec.is_relay and view.state in RUNNING for view in self.state.components.values()):
+        if not any(view.succession and view.instance != instance for view in self.state.components.values()):
             self._other_reports = ()
             self.record_reports(())
             self.record_delivery(None)

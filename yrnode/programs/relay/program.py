@@ -60,6 +60,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         processes=router.relay.processes or processes or 1,
         has_tls=router.tls is not None,
         awaits_rules=True,
+        instance=INSTANCE_PLACEHOLDER,
         sends_tickets=router.resumes_streams,
         **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls", "fair_queue")},
     )
@@ -69,7 +70,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         name,
         name,
         tier,
-        (*build_command(settings), INSTANCE_PLACEHOLDER),
+        build_command(settings),
         environment.filter_environment(host.caller_env) | ALLOCATOR,
         host.get_working_dir(name),
         host.get_log_file(name),

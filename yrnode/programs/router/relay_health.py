@@ -50,7 +50,7 @@ class RelayOwner(Protocol):
         self, reports: Mapping[str, Sequence[RelayReport]], prepared: Collection[str]
     ) -> None: ...
 
-    def record_end(self) -> None: ...
+    def record_end(self, instance: str) -> None: ...
 
     def record_late_report(self) -> None: ...
 
@@ -65,9 +65,11 @@ class RelayHealthCheck(Check):
         self._exchanges: deque[asyncio.Task[CheckResult]] = deque()
         self._other_exchanges: set[asyncio.Task[None]] = set()
         self._has_others = True
+        self._instance = ""
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         owner: RelayOwner = self.context.shared[RelayOwner]
+        self._instance = subject.instance
         files = self.params["tls_files"]
         certificate = self.context.get_shared(RelayCertificate, *files)
         if files:
@@ -155,7 +157,7 @@ class RelayHealthCheck(Check):
         for exchange in (*self._exchanges, *self._other_exchanges):
             exchange.cancel()
         if owner := self.context.shared.get(RelayOwner):
-            owner.record_end()
+            owner.record_end(self._instance)
 
 
 async def _open_connection(path: Path | str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
