@@ -223,9 +223,14 @@ def test_the_relay_with_the_virtual_ip_is_enough():
     assert build_traffic(CLUSTER, {"a": "is off", "b": active})["error_responses_per_s"] == 2
 
 
+def test_a_removed_node_is_no_target_although_a_running_revision_names_it():
+    daemons = (t["labels"] for t in list_scrape_targets(CLUSTER, ["a"], "a") if t["labels"]["job"] == "yrnode")
+    assert [labels["node"] for labels in daemons] == ["a"]
+
+
 def test_only_a_prometheus_on_the_node_gets_its_loopback_addresses():
     def list_targets(local_node):
-        found = list_scrape_targets(CLUSTER, local_node)
+        found = list_scrape_targets(CLUSTER, CLUSTER.nodes, local_node)
         return {t["targets"][0]: t["labels"].get("role", t["labels"]["job"]) for t in found}
 
     remote = {"192.0.2.2:8470": "yrnode", "192.0.2.1:6600": "prefill", "192.0.2.2:6700": "decode"}

@@ -56,6 +56,8 @@ SCENARIOS = {
     "guides/prefill-decode.md": (REAL_PREFILL_AND_DECODE, "relay/test_stage_faults.py"),
     "guides/routers.md": (
         "incidents/test_router_rows.py",
+        "relay/test_restarts.py::test_restarts_lose_no_request_although_a_rank_and_the_daemon_are_killed[short]",
+        "relay/test_restarts.py::test_a_crashed_process_is_replaced_alone_even_without_the_daemon",
         "relay/test_relay_as_router.py::test_no_request_is_lost_without_the_daemon_or_in_a_rollout",
     ),
     "guides/services.md": (

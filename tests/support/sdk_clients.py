@@ -30,11 +30,11 @@ async def open_sdks(url, ca=None):
         base_url=url, http_client=anthropic.DefaultAsyncHttpxClient(**transport), **options
     )
 
-    async def read(path, body):
+    async def read(path, body, **options):
         api = {CHAT: of_openai.chat.completions, MESSAGES: of_anthropic.messages}.get(path, of_openai.responses)
         arguments = {name: value for name, value in body.items() if name in _ARGUMENTS}
         others = {name: value for name, value in body.items() if name not in _ARGUMENTS}
-        async with await api.create(**arguments, extra_body=others, stream=True) as stream:
+        async with await api.create(**arguments, extra_body=others, stream=True, **options) as stream:
             events = [event.to_dict(warnings=False) async for event in stream]
         return _join_chunks(events) if path == CHAT else join_events(events)
 

@@ -255,7 +255,8 @@ async def _get_npus(request: web.Request) -> web.Response:
 def _get_scrape_targets(request: web.Request) -> web.Response:
     node = request.app[NODE]
     local_node = node.identity.node if is_loopback(request.remote or "localhost") else ""
-    return web.json_response(list(list_scrape_targets(node.get_running_cluster(), local_node)))
+    nodes = set(node.create_snapshot().cluster_nodes)
+    return web.json_response(list(list_scrape_targets(node.get_running_cluster(), nodes, local_node)))
 
 
 def _get_incidents(request: web.Request) -> web.Response:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -18,12 +18,13 @@ if TYPE_CHECKING:
 _ALL_INTERFACES = ("0.0.0.0", "::")  # noqa: S104  not a listener
 
 
-def list_scrape_targets(cluster: Cluster, local_node: str) -> Iterator[ScrapeTargetJson]:
+def list_scrape_targets(cluster: Cluster, nodes: Collection[str], local_node: str) -> Iterator[ScrapeTargetJson]:
     """Yield a target for each server, also one that is down, so that `up` shows it.
 
+    `nodes`: those in use. The running revisions may still name a node that has been removed.
     `local_node`: the node that Prometheus runs on, if any.
     """
-    for text, labels in _list_servers(cluster):
+    for text, labels in _list_servers(cluster, nodes):
         url = urlsplit(text)
         address = cluster.nodes[labels["node"]].address
         is_local = labels["node"] == local_node or (local_node and layout.is_loopback(address))
@@ -33,8 +34,8 @@ def list_scrape_targets(cluster: Cluster, local_node: str) -> Iterator[ScrapeTar
             yield {"targets": [target], "labels": labels | place}
 
 
-def _list_servers(cluster: Cluster) -> Iterator[tuple[str, dict[str, str]]]:
-    for node in cluster.nodes:
+def _list_servers(cluster: Cluster, nodes: Collection[str]) -> Iterator[tuple[str, dict[str, str]]]:
+    for node in (node for node in cluster.nodes if node in nodes):
         yield f"http://{layout.get_api_settings(cluster, node).listen}", {"job": "yrnode", "node": node}
     for name in cluster.groups:
         role = "decode" if list_prefill_groups(cluster, name) else "regular"

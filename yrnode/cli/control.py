@@ -119,11 +119,12 @@ def _wait_for_successor(client: DaemonClient, result: dict[str, Any]) -> str:
             if has_started and kind == EventType.READY:
                 return "the new relay serves, and the previous one finishes its requests"
             if has_started and kind == EventType.SUCCESSOR_FAILED:
-                raise CommandFailed(f"restart {result['target']}: {event['message']}")
+                problem = ": ".join(filter(None, (event["message"], event.get("detail"))))
+                raise CommandFailed(f"restart {relay}: the new relay {problem}; the previous relay keeps serving")
             if kind == EventType.STOPPING:
-                raise CommandFailed(f"restart {result['target']}: {relay} is {event['message']}")
+                raise CommandFailed(f"restart {relay}: the previous relay has stopped meanwhile: {event['message']}")
         time.sleep(_POLL_PERIOD_S)
-    raise CommandFailed(f"restart {result['target']}: the new relay does not serve yet; see yrnode events")
+    raise CommandFailed(f"restart {relay}: the new relay does not serve yet; see yrnode events")
 
 
 def _list_draining(verb: str, status: dict[str, Any]) -> list[str]:
