@@ -31,7 +31,8 @@ def test_every_state_can_be_reached() -> None:
 
 def test_every_operation_is_allowed_in_some_state_and_requested_by_a_decision() -> None:
     assert {operation for operations in TRANSITIONS.values() for operation in operations} == set(ComponentOperation)
-    decisions = (ROOT / "yrnode/policy/components/component.py").read_text("utf-8")
+    files = (ROOT / "yrnode/policy/components" / name for name in ("component.py", "successors.py"))
+    decisions = "".join(file.read_text("utf-8") for file in files)
     assert [o for o in ComponentOperation if not re.search(rf"\bComponentOperation\.{o.name}\b", decisions)] == []
 
 

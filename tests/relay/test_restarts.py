@@ -130,7 +130,7 @@ async def test_a_rollout_keeps_the_streams_and_a_failed_successor_changes_nothin
             assert is_whole(await stream)
             assert node.pids() == pids
             assert is_whole(await read_stream(http, node.url, REQUEST), REQUEST)
-            assert (await run_cli(node, "rollout", SHORT_TRAFFIC_CHECK, "--yes")).returncode == 0
+            assert (await run_cli(node, "rollout", "router", SHORT_TRAFFIC_CHECK, "--yes")).returncode == 0
             assert len(list_relay_processes(node, name)) == 1 + 2
 
 

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import time
+import uuid
 from collections import Counter
 
 from tests.support.sdk_clients import open_sdks
@@ -26,12 +27,15 @@ async def restart_under_load(
     def create_body(length):
         return {"model": model, "max_tokens": length, "messages": [{"role": "user", "content": "1 2 3"}]}
 
+    async def send(path, length):
+        sent.append(f"load-{uuid.uuid4().hex}")
+        return await read(path, create_body(length), extra_headers={"X-Request-Id": sent[-1]})
+
     async def ask(length):
         number = next(numbers)
         path = (CHAT, MESSAGES)[number % 2]
-        sent.append(f"load-{number}")
         try:
-            answer = await read(path, create_body(length), extra_headers={"X-Request-Id": sent[-1]})
+            answer = await send(path, length)
         except Exception as e:
             answer = e
         if answer != whole[path, length]:
@@ -67,7 +71,7 @@ async def restart_under_load(
 
     async with open_sdks(node.status()["router"]["url"], ca) as read:
         kinds = list(itertools.product((CHAT, MESSAGES), (tokens, SHORT_TOKENS)))
-        answers = await asyncio.gather(*(read(path, create_body(length)) for path, length in kinds))
+        answers = await asyncio.gather(*itertools.starmap(send, kinds))
         whole = dict(zip(kinds, answers, strict=True))
         restarting = asyncio.create_task(asyncio.to_thread(restart))
         await asyncio.gather(send_short(), *(repeat_long(number / rate) for number in range(streams)))

@@ -65,6 +65,10 @@ def test_a_restart_of_the_router_and_a_drain_lose_no_request(nodes):
     with nodes.send_requests() as client:
         run_command(nodes[holder], "restart", "router")
         nodes.wait("a new router", lambda: nodes[holder].pids()["router"] not in (pid, None))
+        assert nodes.wait_serving() == holder
+        run_command(nodes[holder], "stop", "router")
+        nodes.wait("its stop", lambda: nodes[holder].component("router")["state"] == "stopped")
+        run_command(nodes[holder], "start", "router")
         assert nodes.wait_serving() == get_other(holder)
         # This node has no router.
         assert "all requests finished" in run_command(nodes["n2"], "drain")
