@@ -22,8 +22,6 @@ def is_excused(request: Request, step: Step) -> bool:
 
 def has_lost_relay(request: Request, step: Step) -> bool:
     """Whether the request was in flight on the step's dead relay, or was sent to it afterwards."""
-    if step.refuses_connections and not request.port:
-        return is_excused(request, step)
     if step.fault_at is None or request.port not in step.dead_ports:
         return False
     return request.ended_at >= step.fault_at and request.sent_at < step.ended_at

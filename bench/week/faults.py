@@ -72,7 +72,6 @@ class Faults:
         step.excused_s = REMOVAL_S
         if self.site.relay_component == "router":
             step.dead_ports = tuple(list_client_ports(self.site.switch.nodes[node]))
-            step.refuses_connections = True
         # The other processes of a relay would finish their requests.
         os.killpg(pid, signal.SIGKILL)
         self.site.wait("a new router", lambda: self.site[node].pids()["router"] not in (pid, None))

@@ -57,8 +57,6 @@ class Step:
     has_rollout: bool = False
     dead_ports: tuple[int, ...] = ()
     """The client's connections to the relay that this step has killed or powered off."""
-    refuses_connections: bool = False
-    """The machine of that relay runs, so it refuses new connections until the address has moved."""
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 

@@ -14,5 +14,5 @@ async def test_no_request_is_lost(lab):
         node = cluster["n0"]
         with node.namespace.entered():
             records = await restart_under_load(node, "router", restarts=1, streams=8, tokens=600, rate=4, model=MODEL)
-        assert all(len(record["attempts"]) == 2 for record in records)
+        assert all(record["attempts"][-1]["prefill"] for record in records)
         assert not node.status()["incidents"]

@@ -1,5 +1,7 @@
 """The week counts a lost request against the right step, and finds each kind of missed target."""
 
+from dataclasses import replace
+
 import pytest
 
 from bench.week import evaluation
@@ -21,24 +23,18 @@ def list_missed(week):
     return list(evaluation.list_missed_targets(week))
 
 
-@pytest.mark.parametrize(
-    ("lost", "missed"),
-    [
-        ((109.5, 113.25), []),
-        ((109.25, 110), ["power off: 1 more requests lost; the first after -0.8 s: reset"]),
-        ((112, 114), ["power off: 3 more requests lost; the first after 3.2 s: reset"]),
-        ((50, 50.25), ["reboot: 1 more requests lost; the first after 50.0 s: reset"]),
-    ],
-)
-def test_a_killed_relay_excuses_only_requests_in_flight_and_of_the_next_seconds(lost, missed):
-    week = create_week(lost)
-    week.steps[1].refuses_connections = True
-    assert list_missed(week) == missed
+def test_a_request_without_a_connection_is_never_excused():
+    week = create_week((112, 112.75), (50, 50.25))
+    assert list_missed(week) == [
+        "reboot: 1 more requests lost; the first after 50.0 s: reset",
+        "power off: 3 more requests lost; the first after 2.0 s: reset",
+    ]
 
 
 def test_a_long_request_of_the_previous_step_counts_for_the_fault_that_has_ended_it():
     week = create_week((99, 99.25), duration_s=20)
-    week.steps[1].refuses_connections = True
+    week.steps[1].dead_ports = (40001,)
+    week.requests = [replace(request, port=40001) for request in week.requests]
     assert [len(evaluation.list_lost_requests(week, step)) for step in week.steps] == [0, 1]
     assert list_missed(week) == []
 
@@ -60,14 +56,6 @@ def test_behind_a_relay_only_the_connections_of_a_dead_one_may_lose_requests(sen
     week.requests.append(Request(sent_at, ended_at, Outcome.CUT, port=port))
     assert bool(list_missed(week)) == is_missed
     assert "requests: 1 of 802 lost" in format_report(week)
-
-
-@pytest.mark.parametrize(("sent_at", "port", "is_missed"), [(111, 0, False), (118, 0, True), (111, 40002, True)])
-def test_a_killed_relay_may_refuse_connections_until_the_address_has_moved(sent_at, port, is_missed):
-    week = create_week()
-    week.steps[1].refuses_connections = True
-    week.requests.append(Request(sent_at, sent_at, Outcome.FAILED, port=port))
-    assert bool(list_missed(week)) == is_missed
 
 
 @pytest.mark.parametrize(
