@@ -20,7 +20,7 @@ from tests.support.sdk_clients import KEY
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
-REQUEST = {"model": "tiny", "prompt": "a", "max_tokens": 4}
+REQUEST = {"model": "tiny", "prompt": "a", "max_tokens": 4, "ignore_eos": True}
 LONG = {**REQUEST, "max_tokens": 300}
 ENDLESS = {**REQUEST, "max_tokens": 20_000}
 GROUP = {**FAKE, "args": {**FAKE["args"], "max-num-seqs": 256}}
@@ -168,6 +168,7 @@ async def test_a_leaving_relay_obeys_a_revocation_and_ends_its_requests_after_th
             kept.connector._keepalive_timeout = 600
             assert is_whole(await read_stream(kept, node.url, REQUEST, headers=headers["b"]), REQUEST)
             assert (await run_cli(node, "restart", "router", "--drain", "20s", "--yes")).returncode == 0
+            assert "removable" not in (await run_cli(node, "clean", "--dry-run")).stdout
             assert "key a" in (await run_cli(node, "requests", "--open")).stdout
             assert (await run_cli(node, "keys", "revoke", "b", "--yes")).returncode == 0
             async with kept.post(f"{node.url}/v1/completions", json=REQUEST, headers=headers["b"]) as response:

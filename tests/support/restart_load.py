@@ -25,7 +25,8 @@ async def restart_under_load(
     sent, failed = [], []
 
     def create_body(length):
-        return {"model": model, "max_tokens": length, "messages": [{"role": "user", "content": "1 2 3"}]}
+        messages = [{"role": "user", "content": "1 2 3"}]
+        return {"model": model, "max_tokens": length, "messages": messages, "ignore_eos": True}
 
     async def send(path, length):
         sent.append(f"load-{uuid.uuid4().hex}")

@@ -114,7 +114,10 @@ def _find_processes(scope: InventoryScope, instances: _NodeInstances) -> Iterato
         yield _describe_processes(scope, processes, instances.records[component].mark, status, reason)
     recorded_marks = {record.mark for record in instances.records.values()}
     for mark, found in instances.marked.items():
-        if found.own and mark not in recorded_marks:
+        if found.own and mark not in recorded_marks and _overlaps_current_instance(scope, mark, instances):
+            reason = "a relay that finishes its requests or is about to take over"
+            yield _describe_processes(scope, found.own, mark, LeftoverStatus.IN_USE, reason)
+        elif found.own and mark not in recorded_marks:
             is_listed = orphans.get_marked_component(mark) in scope.names
             reason = "left by a previous instance" if is_listed else _NOT_LISTED
             yield _describe_processes(scope, found.own, mark, LeftoverStatus.REMOVABLE, reason)
@@ -124,6 +127,12 @@ def _find_processes(scope: InventoryScope, instances: _NodeInstances) -> Iterato
         if found.inherited:
             reason = "was not started by this instance, but from a shell with its environment; no action needed"
             yield _describe_processes(scope, found.inherited, mark, LeftoverStatus.NOT_OURS, reason)
+
+
+def _overlaps_current_instance(scope: InventoryScope, mark: str, instances: _NodeInstances) -> bool:
+    component = orphans.get_marked_component(mark)
+    may_overlap = any(spec.name == component and spec.instances_dir for spec in scope.specs)
+    return may_overlap and bool(instances.processes.get(component))
 
 
 def _describe_processes(
