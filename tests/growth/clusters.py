@@ -51,8 +51,8 @@ def make(stage: str, ranks: int = 1, nodes: int = 1, name: Callable[[str], str] 
     if stage in ("incident", "absent"):
         return _add_incident(make("gathering", ranks, nodes, name), nodes // 2 if stage == "absent" else 0)
     names = tuple(name(f"n{i}") for i in range(nodes))
-    specs = [_spec("etcd", Tier.ETCD), _spec("worker", Tier.CACHE)]
-    specs += [_spec(f"rank/{GROUP}/{i}", Tier.ENGINE, GROUP) for i in range(ranks)]
+    specs = [create_spec("etcd", Tier.ETCD), create_spec("worker", Tier.CACHE)]
+    specs += [create_spec(f"rank/{GROUP}/{i}", Tier.ENGINE, GROUP) for i in range(ranks)]
     w = create_node_state(specs, NOW, ME, {GROUP: GroupLayout(names, rank_count=ranks * nodes)})
     restarting = stage in ("stopping", "gathering", "clean")
     record = GroupRecord(
@@ -121,7 +121,7 @@ def _add_incident(w: NodeState, absent_count: int) -> NodeState:
     return w
 
 
-def _spec(name: str, tier: Tier, group: str | None = None) -> ComponentSpec:
+def create_spec(name: str, tier: Tier, group: str | None = None) -> ComponentSpec:
     here = Path("/growth")
     return ComponentSpec(name, name.partition("/")[0], tier, (), {}, here, here, group=group, checks=CHECKS)
 

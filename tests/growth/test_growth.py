@@ -14,6 +14,7 @@ from typing import ClassVar
 
 import pytest
 
+from tests.growth import replicas
 from tests.growth.cluster_files import SHAPES, WORK
 from tests.growth.clusters import (
     STAGES,
@@ -38,7 +39,10 @@ class Name(str):
 
     __slots__ = ()
     compared: ClassVar[int] = 0
-    __hash__ = str.__hash__
+
+    def __hash__(self) -> int:
+        """Being in Python, it counts as a call. So does a set that is built again for every name."""
+        return str.__hash__(self)
 
     def __eq__(self, other: object) -> bool:
         Name.compared += 1
@@ -90,6 +94,18 @@ def test_an_update_of_another_node_is_linear_in_the_nodes() -> None:
 
 def test_the_decision_about_backends_is_linear_in_the_nodes() -> None:
     assert steepest([(n, operations(create_routing(make("quiet", nodes=n, name=Name)))) for n in SIZES]) < LINEAR
+
+
+@pytest.mark.parametrize("create", [replicas.create_reconcile, replicas.create_status])
+@pytest.mark.parametrize("stage", replicas.STAGES)
+def test_the_work_of_a_relay_s_node_is_linear_in_the_replicas(stage: str, create: Callable) -> None:
+    points = [(n, operations(create(replicas.make_replicas(stage, n, Name)))) for n in (32, 64, 256, 512)]
+    assert steepest(points) < LINEAR
+
+
+@pytest.mark.parametrize(("stage", "serving"), list(zip(replicas.STAGES, (8, 1, 1, 1, 4), strict=True)))
+def test_each_cluster_of_replicas_has_the_expected_serving_groups(stage: str, serving: int) -> None:
+    assert len(replicas.create_reconcile(replicas.make_replicas(stage, 16))()[-1]["groups"]) == serving
 
 
 def test_quadratic_growth_is_detected() -> None:

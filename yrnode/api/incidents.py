@@ -21,6 +21,7 @@ from yrnode.explain.incidents.repetition_advice import describe_pattern
 from yrnode.explain.incidents.routers import holds_address
 from yrnode.explain.status.operation_progress import estimate_remaining_time
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.derived import derive_once
 from yrnode.model.event import Event, EventType
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
@@ -215,29 +216,35 @@ def _build_open_incident(
 
 def _build_group(name: str, overview: Overview, snapshot: Snapshot) -> ClusterGroupJson:
     record = get_group_record(name, snapshot) if snapshot.cluster_synced or name in snapshot.groups else None
-    incidents = (s.incident.name for s in overview.incidents if any(str(a) == name for a in s.affected))
     state = overview.groups[name].condition.value
     return {
         "state": state,
         "generation": record.generation if record else None,
         "revision": (get_number(record.rollout.revision) or None) if record else None,
-        "incident": next(incidents, None),
+        "incident": _index_incidents(overview).get(name),
     }
 
 
+@derive_once
+def _index_incidents(overview: Overview) -> dict[str, str]:
+    """Return the name of the first incident of each affected group or component."""
+    return {str(each): summary.incident.name for summary in reversed(overview.incidents) for each in summary.affected}
+
+
 def _build_nodes(overview: Overview, snapshot: Snapshot) -> dict[str, NodeJson]:
-    phases = {name: _list_shown_phases(name, overview, snapshot) for name in overview.groups}
+    phases = group_pairs(
+        (node, (group, phase))
+        for group in overview.groups
+        for node, phase in _list_shown_phases(group, overview, snapshot).items()
+    )
     problems = group_pairs((problem.cause.node, problem.cause.reason.value) for problem in overview.problems)
     # In the order of the cluster file, which is the same on all nodes.
-    names = [
-        *(node for nodes in phases.values() for node in nodes),
-        *sorted((snapshot.node_name, *snapshot.other_nodes)),
-    ]
+    names = [*phases, *sorted((snapshot.node_name, *snapshot.other_nodes))]
     return {
         node: {
             "state": _get_node_state(node, snapshot),
             "is_stopped": node in snapshot.operator_requests and snapshot.operator_requests[node].stops_target,
-            "phases": {group: nodes[node] for group, nodes in phases.items() if node in nodes},
+            "phases": dict(phases.get(node, ())),
             "problems": list(dict.fromkeys(problems.get(node, ()))),
         }
         for node in dict.fromkeys(names)
@@ -249,7 +256,7 @@ def _list_shown_phases(group: str, overview: Overview, snapshot: Snapshot) -> di
 
     A node publishes `stopping` until its dependencies are ready, but a first start has nothing to stop.
     """
-    phases = list_phases(group, snapshot, overview.problems)
+    phases = list_phases(group, snapshot, overview.get_faults(group))
     record = get_group_record(group, snapshot)
     if record is None or record.generation > 1 or record.state is not GroupState.STOPPING:
         return phases

@@ -225,7 +225,7 @@ def _build_check(history: CheckHistory, clock: WallClock) -> CheckJson:
 
 def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> GroupJson:
     record = group.record
-    phases = list_phases(group.name, snapshot, overview.problems)
+    phases = list_phases(group.name, snapshot, overview.get_faults(group.name))
     cause = overview.groups[group.name].detail
     weights = snapshot.weights.get(group.name)
     return {

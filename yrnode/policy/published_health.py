@@ -72,8 +72,12 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),
         groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(snapshot),
         groups_sharing_cache=tuple(sorted(find_sharing_ranks(snapshot))),
-        unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
+        unreachable_replicas=_list_unreachable_replicas(set(routed or ()), snapshot),
     )
+
+
+def _list_unreachable_replicas(routed: set[str], snapshot: Snapshot) -> tuple[str, ...]:
+    return tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed)
 
 
 def find_component_faults(snapshot: Snapshot) -> dict[str, Problem]:

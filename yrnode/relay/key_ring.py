@@ -62,12 +62,13 @@ class KeyRing:
 
         That includes replicas whose keys differ only because their rollout is not complete.
         """
-        opened = [
-            (group["models"], group["next_keys"])
-            for group in self.groups.values()
+        kinds = {name: (tuple(group["models"]), tuple(group["next_keys"])) for name, group in self.groups.items()}
+        opened = {
+            kinds[name]
+            for name, group in self.groups.items()
             if NO_KEY in group["keys"] or find_secret(offered, (*group["keys"], *group["next_keys"]))
-        ]
-        return {name for name, group in self.groups.items() if (group["models"], group["next_keys"]) in opened}
+        }
+        return {name for name, kind in kinds.items() if kind in opened}
 
     def serves_any(self, group: str, models: Collection[str]) -> bool:
         return any(name in models or name == ANY_MODEL for name in self.request_names.get(group, ()))

@@ -146,11 +146,13 @@ def _estimate_move(cached: CachedPrompt, destination: Target) -> float:
     return cost
 
 
-def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Target]:
+def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> Sequence[Target]:
     """Keep the ranks that have not failed the request, or else those whose failure is oldest.
 
     The failure of a group is compared first, because its ranks fail together.
     """
+    if not failed:
+        return ranks
     by_group = {target.group: number for number, target in enumerate(failed, start=1)}
     by_rank = {target: number for number, target in enumerate(failed, start=1)}
     last_failures = {rank: (by_group.get(rank.group, 0), by_rank.get(rank, 0)) for rank in ranks}

@@ -48,6 +48,11 @@ class RouteTable:
     def has_several_models(self) -> bool:
         return len({names[0] for names in self.models.values()}) > 1
 
+    def list_ranks(self, groups: Iterable[str]) -> list[Target]:
+        """List the ranks of these groups, in the table's order."""
+        names = set(groups)
+        return [rank for rank in self.ranks if rank.group in names]
+
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
     """Build a table's `ranks` and `prefill_ranks` from the daemon's state.

@@ -172,7 +172,7 @@ def _find_routers(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
 def _find_groups(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
     router = roles.router
     # Without a router, every group is needed.
-    names = tuple(name for name in router.groups or roles.groups if name not in router.replicas)
+    names = tuple(name for name in router.groups or roles.groups if len(router.get_pool(name)) == 1)
     for risk in (Risk.PREFILL_DECODE, Risk.ONLY_REPLICA):
         own = tuple(name for name in names if _classify_needed_group(name, router) is risk)
         nodes = tuple(dict.fromkeys(node for name in own for node in roles.groups[name]))
@@ -182,7 +182,7 @@ def _find_groups(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
         yield SinglePoint(Risk.SHARED_NODE, shared, replicas)
         if working := tuple(name for name in replicas if name not in failures.groups):
             nodes = tuple(node for node in _list_common_nodes(working, roles) if node not in shared)
-            down = tuple(name for name in replicas if name not in working)
+            down = tuple(name for name in replicas if name in failures.groups)
             yield SinglePoint(Risk.LAST_REPLICA, nodes, working, down)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from yrnode.explain.incidents.parts import Condition, HeadlinePart
+from yrnode.model.derived import derive_once
 from yrnode.model.layout import ROUTER
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
@@ -15,7 +16,7 @@ from yrnode.policy.revisions.report import collect_revision_reports
 def is_being_added(name: str, part: HeadlinePart, snapshot: Snapshot) -> bool:
     if part.condition is not Condition.STARTING or part.loss or name not in snapshot.group_layouts:
         return False
-    return _is_new_group(name, snapshot) or _is_new_to_a_router(name, snapshot)
+    return _is_new_group(name, snapshot) or any(name not in groups for groups in _list_good_routers(snapshot))
 
 
 def replaces_missing_group(name: str, working: Collection[str], snapshot: Snapshot) -> bool:
@@ -41,11 +42,12 @@ def _is_new_group(name: str, snapshot: Snapshot) -> bool:
     return is_new and get_number(snapshot.revisions.current) > 1
 
 
-def _is_new_to_a_router(name: str, snapshot: Snapshot) -> bool:
-    """Whether a router's good revision lacks the group.
+@derive_once
+def _list_good_routers(snapshot: Snapshot) -> list[frozenset[str]]:
+    """Return the groups of each router's good revision.
 
     A router keeps its previous revision as the good one for some minutes after its rollout.
     """
     routers = filter(None, (report.components.get(ROUTER) for report in collect_revision_reports(snapshot).values()))
     layouts = filter(None, (snapshot.revisions.get_router_layout(router.rollout.good) for router in routers))
-    return any(name not in layout.groups for layout in layouts)
+    return [frozenset(layout.groups) for layout in layouts]

@@ -19,7 +19,9 @@ from dataclasses import replace
 
 from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import Reason
+from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupRecord
+from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Certainty, FaultReport, Incident
 from yrnode.model.known_errors import is_victim
 from yrnode.model.snapshot import GroupView, Snapshot
@@ -40,8 +42,14 @@ def finalize_incident(group: GroupView, snapshot: Snapshot) -> Incident | None:
 
 def list_records(incident: Incident, snapshot: Snapshot) -> dict[str, GroupRecord]:
     """Return the records of the groups that belong to the incident."""
+    return dict(_index_records(snapshot).get(incident.name, ()))
+
+
+@derive_once
+def _index_records(snapshot: Snapshot) -> dict[str, list[tuple[str, GroupRecord]]]:
+    """Return the names and records of the groups, by their incident."""
     records = {name: get_group_record(name, snapshot) for name in (*snapshot.groups, *snapshot.cluster.records)}
-    return {name: r for name, r in records.items() if r and r.incident and r.incident.name == incident.name}
+    return group_pairs((r.incident.name, (name, r)) for name, r in records.items() if r and r.incident)
 
 
 def find_culprits(incident: Incident, snapshot: Snapshot) -> Incident:

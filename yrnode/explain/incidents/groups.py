@@ -20,8 +20,11 @@ from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import phase
 
 
-def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> dict[str, str]:
-    """Return each node's phase in the present generation, `unhealthy` if a rank does not work, or `unknown`."""
+def list_phases(group: str, snapshot: Snapshot, faults: Sequence[Problem]) -> dict[str, str]:
+    """Return each node's phase in the present generation, `unhealthy` if a rank does not work, or `unknown`.
+
+    `faults`: the problems that interrupt the group.
+    """
     record = operator_requests.get_group_record(group, snapshot)
     view = snapshot.groups.get(group)
     reports = dict(snapshot.cluster.phase_reports(group)) if snapshot.cluster_synced else {}
@@ -33,16 +36,20 @@ def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> 
         n: (r.phase if record and r.generation == record.generation else Phase.STOPPING).value
         for n, r in reports.items()
     }
-    unhealthy = {problem.cause.node: Condition.UNHEALTHY.value for problem in problems if problem.interrupts == group}
+    unhealthy = {problem.cause.node: Condition.UNHEALTHY.value for problem in faults}
     nodes = (view or snapshot.group_layouts[group]).nodes or (snapshot.node_name,)
     return {node: unhealthy.get(node) or phases.get(node, Condition.UNKNOWN.value) for node in nodes}
 
 
 def evaluate_group(
-    name: str, snapshot: Snapshot, problems: Sequence[Problem], incident: IncidentSummary | None
+    name: str,
+    snapshot: Snapshot,
+    problems: Sequence[Problem],
+    faults: Sequence[Problem],
+    incident: IncidentSummary | None,
 ) -> HeadlinePart:
     record = operator_requests.get_group_record(name, snapshot)
-    phases = list_phases(name, snapshot, problems)
+    phases = list_phases(name, snapshot, faults)
     if record is not None and record.recovery.vacated_nodes:
         phases = {node: phases[node] for node in record.recovery.list_remaining_nodes(phases)}
     if requested := find_requested_stop(name, tuple(phases), snapshot):
@@ -64,7 +71,7 @@ def evaluate_group(
         return HeadlinePart(Condition.FAILED, since)
     if incident is not None and not may_be_over:
         return HeadlinePart(Condition.RESTARTING, since)
-    return _evaluate_phases(name, record, phases, snapshot, problems)
+    return _evaluate_phases(name, record, phases, snapshot, faults)
 
 
 def _is_lost_with_etcd(nodes: Collection[str], snapshot: Snapshot, problems: Sequence[Problem]) -> bool:
@@ -104,14 +111,14 @@ def _may_be_over(
 
 
 def _evaluate_phases(
-    name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot, problems: Sequence[Problem]
+    name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot, faults: Sequence[Problem]
 ) -> HeadlinePart:
     """Return the condition of a group that no incident interrupts, from the phases of its nodes."""
     unknown = [node for node, value in phases.items() if value == Condition.UNKNOWN.value]
     absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
     lost = [absence.since for absence in absences if name in absence.unreachable_groups]
     # A lost node also stalls the other ranks.
-    if not lost and (faults := [problem for problem in problems if problem.interrupts == name]):
+    if not lost and faults:
         return _evaluate_faults(faults, snapshot)
     transient = set(phases.values()) - {Phase.READY.value, Condition.UNHEALTHY.value, Condition.UNKNOWN.value}
     if record.state is GroupState.STOPPING or transient:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 from yrnode.explain.incidents import node_health
 from yrnode.explain.incidents.groups import evaluate_cache, evaluate_group
@@ -15,6 +16,7 @@ from yrnode.explain.incidents.problems import list_problems, merge_full_disks
 from yrnode.explain.incidents.routers import evaluate_routers
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupKind
+from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Affected, IncidentSummary, Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
@@ -35,19 +37,28 @@ class Overview:
     problems: Sequence[Problem]
     routers: Mapping[str, HeadlinePart]
 
+    def get_faults(self, group: str) -> Sequence[Problem]:
+        """Return the problems that interrupt the group."""
+        return self._faults.get(group, ())
+
+    @cached_property
+    def _faults(self) -> dict[str, list[Problem]]:
+        return _index_faults(self.problems)
+
 
 def build_overview(snapshot: Snapshot) -> Overview:
     health = node_health.collect_health(snapshot)
     incidents = list_open_incidents(snapshot)
     problems = list_problems(snapshot, health)
     by_target = {affected.name: summary for summary in incidents for affected in summary.affected}
+    faults = _index_faults(problems)
     caches = {}
     groups = {}
     for name in {**snapshot.group_layouts, **snapshot.groups}:
         if name == CACHE_GROUP:
             caches[name] = evaluate_cache(name, snapshot, by_target.get(name))
         else:
-            groups[name] = evaluate_group(name, snapshot, problems, by_target.get(name))
+            groups[name] = evaluate_group(name, snapshot, problems, faults.get(name, ()), by_target.get(name))
     routers = evaluate_routers(snapshot, health, groups, incidents, problems)
     problems += routers.problems
     groups |= routers.unrouted
@@ -98,3 +109,7 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> dict[str, s
     return {
         name: f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in WORKING
     }
+
+
+def _index_faults(problems: Iterable[Problem]) -> dict[str, list[Problem]]:
+    return group_pairs((problem.interrupts, problem) for problem in problems)

@@ -55,9 +55,9 @@ def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> 
             since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
             condition = Condition.DRAINING if request.should_run else Condition.STOPPED
             return HeadlinePart(condition, since, request.reason)
-    for group, restart in operator_requests.find_pending_restarts(snapshot).items():
-        if name in (group, *restart.coupled_groups):
-            return HeadlinePart(Condition.DRAINING, None, restart.reason)
+    if found := operator_requests.index_pending_restarts(snapshot).get(name):
+        _, restart = found
+        return HeadlinePart(Condition.DRAINING, None, restart.reason)
     return None
 
 

@@ -182,16 +182,17 @@ def _find_unrouted_replicas(
     """
     if health is None or router.condition not in (Condition.READY, Condition.STARTING, Condition.UNHEALTHY):
         return {}
-    routed = health.routed_groups or ()
-    reached = set(routed) - set(health.unreachable_replicas)
+    routed = set(health.routed_groups or ())
+    reached = routed - set(health.unreachable_replicas)
     working = {name for name in layout.groups if name in routed and groups[name].condition in WORKING}
     if not layout.can_answer_with(working):
         return {}
     ready = (name for name in layout.groups if groups[name].condition is Condition.READY)
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
+    reaches_enough = layout.can_answer_with(working & reached)
     parts = {}
     for name in (name for name in ready if name not in reached):
-        if name in routed and not layout.can_answer_with(working & reached):
+        if name in routed and not reaches_enough:
             # Open connections may still work, so only the router's test request can show an outage.
             parts[name] = HeadlinePart(Condition.READY, None, "but unreachable from the router", is_unrouted=True)
             continue

@@ -12,6 +12,7 @@ from dataclasses import replace
 from yrnode.model.action import AcceptRequest, Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
+from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupRecord
 from yrnode.model.lifecycle import WITH_PROCESS
 from yrnode.model.limits import END
@@ -149,6 +150,14 @@ def find_pending_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
     return find_requested_restarts(snapshot) if is_writable else {}
 
 
+@derive_once
+def index_pending_restarts(snapshot: Snapshot) -> dict[str, tuple[str, RestartRequest]]:
+    """Return for each group that is about to restart the first such request, with the group that it names."""
+    restarts = reversed(find_pending_restarts(snapshot).items())
+    return {group: (name, restart) for name, restart in restarts for group in (name, *restart.coupled_groups)}
+
+
+@derive_once
 def find_requested_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
     """Return by group the restarts that have not begun and are not paused."""
     rollouts = find_requested_rollouts(snapshot)

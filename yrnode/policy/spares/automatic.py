@@ -56,8 +56,10 @@ def decide_action(snapshot: Snapshot) -> WriteReplacements | None:
 def plan_replacements(snapshot: Snapshot) -> list[PlannedReplacement]:
     """Return one for each absent node with roles, the earliest first. There are none without spares."""
     spares = snapshot.revisions.spares
+    if not spares.machines or not snapshot.absent_nodes:
+        return []
     absent = [node for node in list_active_nodes(snapshot) if node in snapshot.absent_nodes]
-    if not spares.machines or not absent:
+    if not absent:
         return []
     available = [spare for spare in spares.machines if not find_unavailability(spare, snapshot)]
     general = _find_general_obstacle(absent, available, snapshot)
