@@ -167,6 +167,14 @@ def format_traffic(**reports):
     return [" ".join(line.split()) for line in lines if line and not line.isupper()]
 
 
+def test_of_many_groups_only_those_with_errors_or_waiting_requests_have_a_row():
+    traffic = build_traffic(CLUSTER, {"a": PREFILL, "b": DECODE})
+    quiet = traffic["groups"]["d"]
+    traffic["groups"] |= {f"g{n}": quiet for n in range(50)} | {"bad": quiet | {"errors_per_s": 1}}
+    _, table, *_ = list_traffic_tables(traffic)
+    assert [row[0] for row in table.rows] == ["bad", "p", "all 53"]
+
+
 def test_a_request_through_prefill_and_decode_counts_once():
     assert format_traffic(a=PREFILL, b=DECODE) == [
         "m http://192.0.2.9:8000/v1",

@@ -9,10 +9,12 @@ import pytest
 
 from tests.api.fake_node_handle import R0, snapshot, view
 from tests.cli.command_line import create_restarting_snapshot
+from tests.growth import replicas
 from yrnode.api.status import build_status
 from yrnode.cli.status import format_text
 from yrnode.cli.status_details import find_details
 from yrnode.cli.status_summary import format_summary
+from yrnode.cli.status_tables import format_tables, list_tables
 from yrnode.cli.status_watch import list_states
 from yrnode.model.cluster import NodeRegistration, OperatorRequest
 from yrnode.model.identity import DaemonIdentity
@@ -97,6 +99,19 @@ def test_hundreds_of_equal_nodes_are_one_row_after_those_that_differ() -> None:
         "n9 unreachable - -",
         "n0 and 397 more up ready -",
     ]
+
+
+@pytest.mark.parametrize("stage", replicas.STAGES)
+def test_the_tables_of_hundreds_of_groups_fit_on_a_screen(stage: str) -> None:
+    status = replicas.create_status(replicas.make_replicas(stage, 256))()
+    status["peers"] = {"n1": {"differences": []}}
+    for number, group in enumerate(status["cluster_groups"].values()):
+        group["generation"] = number if group["state"] == "ready" else group["generation"]
+    status["cluster_groups"]["g40"]["state"] = "failed"
+    lines = format_tables(*list_tables(status))
+    assert len(lines) < 30
+    assert max(map(len, lines)) < 120
+    assert any(row.startswith("g40 failed") for row in list_rows(status, "GROUP")[:3])
 
 
 def test_a_group_that_waits_for_hundreds_of_nodes_needs_one_line() -> None:

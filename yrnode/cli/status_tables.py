@@ -52,11 +52,12 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     by_models = group_pairs((", ".join(each["models"]), each["url"]) for each in traffic["endpoints"])
     yield StatusTable(("model", "URL for clients"), [(m, shorten_names(urls)) for m, urls in by_models.items()])
     groups = traffic["groups"]
-    rows = [(name, *_format_figures(figures)) for name, figures in groups.items()]
-    if clients := traffic["clients"]:
+    rows = [(name, *_format_figures(groups[name])) for name in _select_shown_groups(groups)]
+    clients = traffic["clients"]
+    if len(groups) > (MAX_NAMES if clients else 1):
+        rows.append(("all" if len(groups) <= MAX_NAMES else f"all {len(groups)}", *_format_figures(traffic["total"])))
+    if clients:
         rows.append(("clients", *_format_figures(clients)))
-    elif len(groups) > 1:
-        rows.append(("all", *_format_figures(traffic["total"])))
     columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "TTFT", "TPOT", "KV cache"
     yield StatusTable(("last minute", *columns), rows)
     yield build_relay_table(traffic["relays"])
@@ -66,6 +67,15 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     logs = {f"the clients of {node}": reason for node, reason in traffic.get("missing_logs", {}).items()}
     by_reason = group_pairs((reason, name) for name, reason in (traffic["missing_nodes"] | logs).items())
     yield StatusTable(("not counted", "reason"), [(shorten_names(nodes), why) for why, nodes in by_reason.items()])
+
+
+def _select_shown_groups(groups: Mapping[str, TrafficFiguresJson]) -> list[str]:
+    """Select all of a few groups. Of many, select those with the most errors and then waiting requests, if any."""
+    if len(groups) <= MAX_NAMES:
+        return list(groups)
+    troubles = {name: (figures["errors_per_s"] or 0, figures["waiting"] or 0) for name, figures in groups.items()}
+    worst = sorted(troubles, key=lambda name: troubles[name], reverse=True)
+    return [name for name in worst[:MAX_NAMES] if any(troubles[name])]
 
 
 def build_relay_table(relays: Mapping[str, Mapping[str, object]]) -> StatusTable:
@@ -86,14 +96,26 @@ def _format_figures(figures: TrafficFiguresJson) -> Iterator[object]:
 
 
 def build_group_table(status: StatusJson) -> StatusTable:
-    rows = []
+    cells: dict[str, tuple[object, ...]] = {}
     for name, group in status["cluster_groups"].items():
         awaited = status["groups"][name]["waiting_for"] if name in status["groups"] else []
         # Without a report from a node, it is not known whether the group waits for it.
         is_waiting = group["state"] not in ("ready", "unknown")
         waits_for = shorten_names(awaited) if is_waiting else ""
-        rows.append((name, _describe_group_state(name, status), group["generation"], group["revision"], waits_for))
-    return StatusTable(("group", "state", "generation", "revision", "waits for"), rows)
+        cells[name] = _describe_group_state(name, status), group["generation"], group["revision"], waits_for
+    # Over time, hardly two groups have the same generation.
+    ready = [name for name, (state, *_) in cells.items() if state == "ready"]
+    if len(ready) > MAX_NAMES and len({cells[name][1] for name in ready}) > 1:
+        cells |= {name: ("ready", None, *cells[name][2:]) for name in ready}
+    return StatusTable(("group", "state", "generation", "revision", "waits for"), _join_equal_rows(cells))
+
+
+def _join_equal_rows(cells: Mapping[str, tuple[object, ...]]) -> list[tuple[object, ...]]:
+    """Return a row for each name. Many equal ones share one row, after those that differ from them."""
+    equal_names = group_pairs((row, name) for name, row in cells.items())
+    shared = {row: equal for row, equal in equal_names.items() if len(equal) > MAX_NAMES}
+    rows: list[tuple[object, ...]] = [(name, *row) for name, row in cells.items() if row not in shared]
+    return rows + [(f"{equal[0]} and {len(equal) - 1} more", *row) for row, equal in shared.items()]
 
 
 def build_router_table(status: StatusJson) -> StatusTable:
@@ -124,12 +146,11 @@ def format_weights(weights: WeightsJson | None) -> str:
 
 
 def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
-    """Build the table of nodes, with a column for their phase in each group.
-
-    Many equal nodes share one row, after those that differ from them.
-    """
+    """Build the table of nodes, with a column for their phase in each group, or one for all of many groups."""
     nodes = {name: status["nodes"][name] for name in names}
-    groups = [group for group in status["cluster_groups"] if any(group in n["phases"] for n in nodes.values())]
+    used = {group for node in nodes.values() for group in node["phases"]}
+    groups = [group for group in status["cluster_groups"] if group in used]
+    has_columns = len(groups) <= MAX_NAMES
     cells = {}
     for name, node in nodes.items():
         peer = status["peers"].get(name)
@@ -137,12 +158,11 @@ def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
         # The state of a lost node says it all.
         phases = {} if _is_lost(name, status) else node["phases"]
         problems = [kind for kind in node["problems"] if kind != Reason.NODE_LOST]
-        cells[name] = describe_node_state(name, status), *map(phases.get, groups), "; ".join(problems + differences)
-    equal_nodes = group_pairs((row, name) for name, row in cells.items())
-    shared = {row: equal for row, equal in equal_nodes.items() if len(equal) > MAX_NAMES}
-    rows = [(name, *row) for name, row in cells.items() if row not in shared]
-    rows += [(f"{equal[0]} and {len(equal) - 1} more", *row) for row, equal in shared.items()]
-    return StatusTable(("node", "state", *groups, "problems"), rows)
+        shown = list(map(phases.get, groups)) if has_columns else [", ".join(dict.fromkeys(phases.values()))]
+        cells[name] = describe_node_state(name, status), *shown, "; ".join(problems + differences)
+    return StatusTable(
+        ("node", "state", *(groups if has_columns else ["groups"]), "problems"), _join_equal_rows(cells)
+    )
 
 
 def describe_node_state(name: str, status: StatusJson) -> str:
@@ -161,9 +181,11 @@ def _describe_group_state(name: str, status: StatusJson) -> str:
     The cache works without the workers of lost nodes, so it is shown as "without" them, and not as unknown.
     """
     state = status["cluster_groups"][name]["state"]
+    if name != CACHE_GROUP or state != "unknown":
+        return state
     unready = [node for node, found in status["nodes"].items() if found["phases"].get(name, "ready") != "ready"]
-    is_explained = name == CACHE_GROUP and unready and all(_is_lost(node, status) for node in unready)
-    return f"without {shorten_names(unready)}" if state == "unknown" and is_explained else state
+    is_explained = unready and all(_is_lost(node, status) for node in unready)
+    return f"without {shorten_names(unready)}" if is_explained else state
 
 
 def build_component_table(status: StatusJson, names: Iterable[str]) -> StatusTable:

@@ -156,6 +156,18 @@ async def test_backends_are_added_and_removed(lab: RoutingNode) -> None:
     assert lab.get_states() == {"p": "absent", "d": "serving"}
 
 
+async def test_many_ranks_of_one_group_have_one_event(lab: RoutingNode) -> None:
+    first = lab.access.backends[0]
+    lab.access.backends = [replace(first, rank=f"rank/p/{n}", url=f"http://p:{6600 + n}") for n in range(16)]
+    lab.start_router("i1")
+    for state in (PRESENT, ABSENT):
+        lab.reconciler._set_desired_backends({each.url: DesiredBackend(state, "") for each in lab.access.backends})
+        await lab.reconcile()
+        await lab.reconcile()
+    assert lab.list_events() == ["backend-added p", "backend-removed p"]
+    assert lab.events.list_events_after(0)[0].detail.endswith("rank/p/6, and 9 more")
+
+
 async def test_the_first_reason_explains_a_removal(serving_lab: RoutingNode) -> None:
     lab = serving_lab
     for reason in ("was killed by SIGKILL", "is starting"):

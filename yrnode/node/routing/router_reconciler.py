@@ -10,10 +10,12 @@ from dataclasses import dataclass, field, replace
 from yrnode.config.layout import get_router_url
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.text import shorten_names
 from yrnode.node import background
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.state import NodeState
@@ -33,6 +35,8 @@ from yrnode.util.timing import compute_backoff, wait_for_event
 
 _READ = "read the ranks of the router"
 _CHANGE = "change the ranks of the router"
+MAX_RANK_EVENTS = 4
+"""More changes of one group at once are one event, so that a restart of all groups does not flush the history."""
 RECONCILE_PERIOD_S = 1.0
 CONFIRM_PERIOD_S = 0.2
 """Used while the router starts, and after a change was requested."""
@@ -187,6 +191,9 @@ class RouterReconciler:
         if router.state not in RUNNING or router.exit_cause is not None or not router.instance:
             self._publish_status(f"router is {router.state.value}")
             return RECONCILE_PERIOD_S
+        if router.succession is not None and self._instance:
+            # A relay's successor has the same backends.
+            self._instance = router.instance
         if router.instance != self._instance:
             await self._cancel_adds()
             self._reset_observed_state(router.instance)
@@ -271,21 +278,26 @@ class RouterReconciler:
         }
 
     def _emit_changes(self) -> None:
-        """Emit an event for each backend that the router has added or removed since the last reconcile."""
+        """Emit the events for the backends that the router has added or removed since the last reconcile."""
+        changes = []
         for status in self._list_statuses():
-            url = status.backend.url
-            rank = status.backend.rank
-            if status.serving and url not in self._registered and status.desired.state is not Desired.ABSENT:
-                self._registered.add(url)
+            backend = status.backend
+            if status.serving and backend.url not in self._registered and status.desired.state is not Desired.ABSENT:
+                self._registered.add(backend.url)
                 if not self._adopted:
-                    message = f"{status.desired.reason}; receives {status.backend.role.value} requests"
-                    cause = Cause(Reason.READY, message, url)
-                    self._events.emit(rank, EventType.BACKEND_ADDED, cause, instance=self._instance)
-            elif url in self._registered and not status.serving:
-                self._registered.remove(url)
-                message = self._removal_reasons.get(url, "requested by its own node or an operator")
-                cause = Cause(Reason.GROUP, message, url)
-                self._events.emit(rank, EventType.BACKEND_REMOVED, cause, instance=self._instance)
+                    cause = Cause(Reason.READY, f"{status.desired.reason}; receives {backend.role.value} requests")
+                    changes.append(((backend.group, EventType.BACKEND_ADDED), (backend, cause)))
+            elif backend.url in self._registered and not status.serving:
+                self._registered.remove(backend.url)
+                message = self._removal_reasons.get(backend.url, "requested by its own node or an operator")
+                changes.append(((backend.group, EventType.BACKEND_REMOVED), (backend, Cause(Reason.GROUP, message))))
+        for (group, kind), found in group_pairs(changes).items():
+            if len(found) > MAX_RANK_EVENTS:
+                cause = replace(found[0][1], detail=shorten_names([backend.rank for backend, _ in found]))
+                self._events.emit(group, kind, cause, instance=self._instance)
+                continue
+            for backend, cause in found:
+                self._events.emit(backend.rank, kind, replace(cause, detail=backend.url), instance=self._instance)
         self._adopted = False
 
     def _list_statuses(self) -> list[BackendStatus]:
