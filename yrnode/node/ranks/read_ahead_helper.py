@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fnmatch
 import json
 import mmap
 import os
@@ -49,7 +50,8 @@ def list_weight_files(model: Path, load_format: str) -> list[Path]:
         return [model]
     entries = [file for file in model.iterdir() if file.stem not in _TRAINING_FILES and file.name[0] != "."]
     for pattern in _PATTERNS[load_format]:
-        if files := [file for file in entries if file.match(pattern) and file.is_file()]:
+        # On Python 3.15, `Path.match` imports a module, and the ranks' user may be unable to read it.
+        if files := [file for file in entries if fnmatch.fnmatchcase(file.name, pattern) and file.is_file()]:
             if pattern in _INDEXES and (model / _INDEXES[pattern]).is_file():
                 with open(model / _INDEXES[pattern], "rb") as index:
                     names = set(json.loads(index.read(_MAX_INDEX_BYTES))["weight_map"].values())
