@@ -160,7 +160,8 @@ def test_a_large_log_is_not_read_through(tmp_path, hole):
         for second in range(40_000):
             log.write(f"{datetime.fromtimestamp(NOW + second)} {second}\n{'x' * 300}\n".encode())
     raw = CountingFile(path)
-    with io.BufferedReader(raw) as file:
+    # The default size of the buffer is 16 times as large since Python 3.14.
+    with io.BufferedReader(raw, 8192) as file:
         [part] = select_period([LogPart(file, 0, path.stat().st_size)], NOW + 30_000, NOW + 30_001)
         assert raw.bytes_read < path.stat().st_size / 10
         file.seek(part.begin)

@@ -48,8 +48,10 @@ class Certs:
 def make_certs(directory: Path) -> Certs:
     """Create the CA and all certificates, which takes about 0.3 s."""
     certs = Certs(directory)
+    # Since Python 3.13, the default context rejects a CA without this extension.
+    usage = ("-addext", "keyUsage=critical,keyCertSign")
     for ca in ("ca", "other"):
-        _openssl(directory, "req", "-x509", *_KEY, "-days", "2", "-subj", f"/CN={ca}", *_out(ca, "pem"))
+        _openssl(directory, "req", "-x509", *_KEY, "-days", "2", "-subj", f"/CN={ca}", *usage, *_out(ca, "pem"))
     both, client = "serverAuth,clientAuth", "clientAuth"
     for name, subject, uses, ca in (
         ("server", "/O=etcd", both, "ca"),
