@@ -1,5 +1,5 @@
 #!/bin/sh
-# Pin every dependency with hashes for Python 3.10 to 3.13, without the address of any registry.
+# Pin every dependency with hashes for Python 3.10 and later, without the address of any registry.
 # usage: packaging/requirements/lock.sh   (needs uv)
 set -eu
 cd "$(dirname "$0")/../.."

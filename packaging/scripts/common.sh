@@ -34,7 +34,8 @@ setting() { sed -n "s/^$1=\"\{0,1\}\([^\"]*\)\"\{0,1\}\$/\1/p" /etc/yrnode/envir
 # because python3 may point to another version later.
 find_python() {
     named=${YRNODE_PYTHON:-$(setting YRNODE_PYTHON)}
-    for python in ${named:-python3 python3.12 python3.11 python3.13 python3.10 /usr/local/python3*/bin/python3}; do
+    versions='python3.12 python3.11 python3.13 python3.10 python3.15 python3.14'
+    for python in ${named:-python3 $versions /usr/local/python3*/bin/python3}; do
         if version_of "$python" >/dev/null; then
             "$python" -I -c 'import os, sys; print(os.path.realpath(sys.executable))'
             return

@@ -75,7 +75,7 @@ def provide_locked_build(directory: Path) -> Path:
 
 
 def install_locked_build(environment: Path) -> None:
-    if sys.version_info < (3, 11):
+    if sys.version_info[:2] not in ((3, 11), (3, 12)):
         raise UsageError("demo: vLLM needs Python 3.11 or 3.12; run make clean, and name one: make PYTHON=PATH")
     shutil.rmtree(environment, ignore_errors=True)
     require_disk(environment, SIZE, "vLLM")

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster_file import DEFAULT_SECURITY, node_file
 from tests.support.etcd import encoded, post
-from tests.support.node import RunningNode, yrnode
+from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.prometheus import expressions, unknown
 from tests.support.revisions import read_file
 from tests.support.waiting import scale
@@ -22,6 +22,8 @@ from yrnode.process import process_table
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
+    if not (BIN / "dscli").exists():
+        pytest.skip("no dscli beside this Python (no datasystem wheel for it)")
     with yrnode(node_file(cache=True).changed(DEFAULT_SECURITY), ready=True) as node:
         yield node
 

@@ -129,9 +129,9 @@ def test_the_effect_of_a_purge_is_documented() -> None:
 
 
 def test_the_wheels_are_for_the_pythons_that_yrnode_runs_with() -> None:
-    assert 'requires-python = ">=3.10,<3.14"' in (ROOT / "pyproject.toml").read_text()
-    assert PYTHONS == ("3.10", "3.11", "3.12", "3.13")
-    assert "pythons='3.10 3.11 3.12 3.13'\n" in script("setup")
+    assert 'requires-python = ">=3.10"' in (ROOT / "pyproject.toml").read_text()
+    assert PYTHONS == ("3.10", "3.11", "3.12", "3.13", "3.14", "3.15")
+    assert "pythons='3.10 3.11 3.12 3.13 3.14 3.15'\n" in script("setup")
 
 
 def test_the_build_requirements_include_the_runtime_pins() -> None:
@@ -160,9 +160,7 @@ def run_find_python(tmp_path: Path, found: str, **named: str) -> subprocess.Comp
     python.chmod(0o755)
     text = re.sub(r"^PATH=.*$", f"PATH={tmp_path}:/usr/bin:/bin", packages.script("rpm", "none", "1.2.3"), flags=re.M)
     # Hide the other Python installations of this machine.
-    text = text.replace("python3 python3.12 python3.11 python3.13 python3.10", "python3").replace(
-        "/usr/local/", "/x/"
-    )
+    text = text.replace("python3 $versions", "python3").replace("/usr/local/", "/x/")
     text = text.replace("/etc/yrnode/environment 2", f"{tmp_path}/environment 2")
     env = {k: v.replace("HERE", str(tmp_path)) for k, v in named.items()}
     return subprocess.run(
@@ -176,12 +174,12 @@ def test_the_default_python_is_used_if_it_is_supported(tmp_path: Path, found: st
     assert (done.returncode, done.stdout.strip(), done.stderr) == (0, str(tmp_path / "python3"), "")
 
 
-@pytest.mark.parametrize("found", ["3.9", "3.14"])
+@pytest.mark.parametrize("found", ["3.9", "3.16"])
 def test_an_unsupported_python_is_reported_with_advice(tmp_path: Path, found: str) -> None:
     done = run_find_python(tmp_path, found)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == (
-        "yrnode: found no supported Python (3.10 3.11 3.12 3.13) with the venv module"
+        "yrnode: found no supported Python (3.10 3.11 3.12 3.13 3.14 3.15) with the venv module"
         f" (python3 is Python {found}.1)"
         ": install one, set it in /etc/yrnode/environment as YRNODE_PYTHON=/path/to/python3, then run"
         " /usr/lib/yrnode/setup\n"

@@ -53,6 +53,10 @@ def run_make(host, programs, *arguments):
         ("miniconda3/envs/a/bin/python3.10", 10, {"miniconda3/bin/python3": python(13)}),
         ("opt/conda/bin/python3.12", 12, {"my bin/python3": python(13)}),
         (".pyenv/versions/3.11.7/bin/python3.11", 11, {"shims/python3": BROKEN_SHIM}),
+        (".pyenv/versions/3.12.1/bin/python3.12", 12, {"my bin/python3.15": python(15)}),
+        ("my bin/python3", 15, {}),
+        ("my bin/python3", 13, {"my bin/python3.11": python(11, "ensurepip")}),
+        ("my bin/python3.15", 15, {"my bin/python3": python(9), "my bin/python3.14": python(14)}),
     ],
 )
 def test_a_usable_python_is_found(tmp_path, usable, minor, others):
@@ -60,26 +64,27 @@ def test_a_usable_python_is_found(tmp_path, usable, minor, others):
     assert f'"{tmp_path / usable}" -m venv .venv' in done.stdout, done
 
 
-def test_the_variable_overrides_the_search(tmp_path):
-    programs = {"my bin/python3.11": python(11), "my bin/other": python(10)}
+@pytest.mark.parametrize("minor", [10, 15])
+def test_the_variable_overrides_the_search(tmp_path, minor):
+    programs = {"my bin/python3.11": python(11), "my bin/other": python(minor)}
     assert f'"{tmp_path}/my bin/other" -m venv' in run_make(tmp_path, programs, "test", "PYTHON=other").stdout
 
 
 @pytest.mark.parametrize(
     ("programs", "arguments", "words"),
     [
-        ({"my bin/python3": python(13)}, ["demo"], "is Python 3.13, for which the openYuanrong datasystem has no"),
-        ({"my bin/python3": python(13)}, ["test"], "is Python 3.13"),
+        ({"my bin/python3": python(15, "ssl")}, ["demo"], "lacks the module ssl"),
+        ({"my bin/python3": python(9)}, ["test"], "is Python 3.9"),
         ({"my bin/python3": python(9)}, ["demo"], "is Python 3.9"),
         ({"my bin/python3": python(11, "ensurepip")}, ["demo"], "apt install python3.11-venv"),
         ({"shims/python3": BROKEN_SHIM}, ["demo"], "none was found"),
         ({"my bin/python3": python(11)}, ["demo", "PYTHON=missing"], "PYTHON=missing does not run"),
-        ({"my bin/python3": python(11), "my bin/new": python(13)}, ["demo", "PYTHON=new"], "is Python 3.13"),
+        ({"my bin/python3": python(11), "my bin/old": python(9)}, ["demo", "PYTHON=old"], "is Python 3.9"),
     ],
 )
 def test_one_line_says_what_is_missing(tmp_path, programs, arguments, words):
     done = run_make(tmp_path, programs, *arguments)
     (line,) = (done.stdout + done.stderr).splitlines()
     assert done.returncode == 2
-    assert "Python 3.10 to 3.12 is needed" in line
+    assert "Python 3.10 or later is needed" in line
     assert words in line

@@ -161,7 +161,9 @@ def test_a_failed_upgrade_does_not_affect_running_processes(built: Path, kind: D
     assert_upgrade_fails(f"yrnode: version {NEXT} rejects the current cluster file, and nothing has changed.")
     host.box.write(CONFIG, host.text)
     host.box.write("/etc/yrnode/environment", "YRNODE_PYTHON=/usr/bin/false\n")
-    assert_upgrade_fails("yrnode: YRNODE_PYTHON=/usr/bin/false is not a supported Python (3.10 3.11 3.12 3.13)")
+    assert_upgrade_fails(
+        "yrnode: YRNODE_PYTHON=/usr/bin/false is not a supported Python (3.10 3.11 3.12 3.13 3.14 3.15)"
+    )
     host.box.write("/etc/yrnode/environment", "")
     interrupt_installation(host, kind.install(package(built, kind, NEXT)))
     assert (host.main(), host.children(), host.version()) == (main, children, __version__)

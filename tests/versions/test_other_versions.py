@@ -48,7 +48,7 @@ def test_the_datasystem_becomes_ready_and_stores_blocks(version):
 
 
 def make_demo(checkout, version):
-    """On a host that has only this Python, beside a system's one that is too new."""
+    """On a host that has only this Python, beside a system's one that has no datasystem."""
     programs = checkout / "host"
     programs.mkdir()
     for program in Path("/usr/bin").iterdir():
@@ -76,12 +76,13 @@ def test_the_demo_runs_on_the_python_of_conda_and_leaves_nothing(tmp_path, versi
     assert [command for command in commands if str(tmp_path) in command] == []
 
 
-def test_one_line_says_what_python_3_13_lacks(tmp_path):
+def test_the_demo_runs_without_the_cache_on_python_3_13(tmp_path):
     done = make_demo(copy_checkout(tmp_path), "3.13")
-    (line,) = done.stderr.splitlines()
-    assert done.returncode == 2
-    assert "is Python 3.13" in line
-    assert not (tmp_path / ".venv").exists()
+    assert done.returncode == 0, done
+    assert "no external KV cache" in done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    assert "worker" not in report["components"]
+    assert report["verify"]["completion"] is True
 
 
 async def test_a_member_with_users_responds_without_a_quorum(tmp_path):

@@ -58,8 +58,9 @@ def _remove_cache(data: Any) -> str:
     """Remove the external cache from the cluster file, and return a note for the operator."""
     data["datasystem"] = False
     data["groups"]["serve"].pop("kv_connector", None)
-    command = format_installation("openyuanrong-datasystem")
-    return f"no external KV cache: dscli is missing; install it with Python 3.10 to 3.12: {command}"
+    if sys.version_info >= (3, 13):
+        return "no external KV cache: dscli is missing; it needs yrnode in an environment with Python 3.10 to 3.12"
+    return f"no external KV cache: dscli is missing; install it: {format_installation('openyuanrong-datasystem')}"
 
 
 def format_installation(package: str, python: str = sys.executable) -> str:

@@ -2,7 +2,8 @@
 # Become root and start the agent. Stdin has a line each with a Python, the password for sudo, and the agent's source.
 IFS= read -r named
 IFS= read -r password
-for candidate in "$named" python3 python3.12 python3.11 python3.13 python3.10 /usr/local/python3*/bin/python3; do
+for candidate in "$named" python3 python3.12 python3.11 python3.13 python3.10 python3.15 python3.14 \
+    /usr/local/python3*/bin/python3; do
     python=$(command -v -- "$candidate") && "$python" -I -c 'import sys; sys.exit(sys.version_info < (3, 7))' && break
     python=
 done

@@ -19,7 +19,7 @@ from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel
 
 from yrnode.model.errors import CommandFailed
 
-PYTHONS = ("3.10", "3.11", "3.12", "3.13")
+PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14", "3.15")
 # Wheels for glibc up to 2.28, which run on openEuler 22.03 (2.34) and Ubuntu 22.04 (2.35).
 _COMMON_GLIBC = 28
 _GLIBC = ("manylinux_2_17", "manylinux2014", "manylinux_2_12", "manylinux_2_5", "manylinux1", "manylinux_2_28")
