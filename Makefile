@@ -30,6 +30,10 @@ SUITE = $(TEST_ENV) $(PY) -m tests.ci $(JOBS:%=--jobs=%)
 # What tests with real stacks need. Large programs are installed only if a selected test needs them (tests/ci/suites.py).
 FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.done systemd-python $(VENV)/.packages \
 	$(ROUTER)/bin/vllm-router $(VENV)/quickstart/.installed chromium podman
+# They depend most on the standard library: processes, the CLI's help, and a real daemon with its relay.
+LATEST_PYTHON_TESTS := tests/process/test_*.py tests/cli/test_cli_help.py \
+	tests/node/test_read_ahead.py::test_files_are_opened_as_the_user_of_the_ranks \
+	tests/relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon
 OTHER_VERSIONS := datasystem-0.6.3 datasystem-0.8.0 datasystem-0.8.1 conda-3.10 conda-3.12 conda-3.13 etcd
 
 # The output goes to stderr, so that stdout has only the output of the command itself.
@@ -44,7 +48,7 @@ define install
 endef
 
 .PHONY: demo demo-model lint docs manual examples packages lock clean
-.PHONY: test quick-suite test-acceptance test-all test-release
+.PHONY: test quick-suite test-latest-python test-acceptance test-all test-release
 .PHONY: etcd parts systemd-python chromium podman docker qemu
 .PHONY: vllm-lab chat-model arm-package other-versions coding-agents mooncake
 .PHONY: bench outages week
@@ -60,6 +64,12 @@ test: $(VENV)/.dev
 
 quick-suite: $(VENV)/.dev etcd
 	@$(SUITE) quick $(ARGS)
+
+# The other targets prefer an earlier Python, which has the datasystem.
+test-latest-python: etcd
+	@$(MAKE) --no-print-directory VENV=$(VENV)/latest PYTHON=python3.15 $(VENV)/latest/.dev
+	@$(VENV)/latest/bin/yrnode demo --once
+	@$(TEST_ENV) $(VENV)/latest/bin/python -m pytest $(LATEST_PYTHON_TESTS) $(ARGS)
 
 # The other fast tests, and the scenarios of tests/ci/acceptance.py.
 test-acceptance: $(FOR_STACKS) $(NEWEST_LAB)

@@ -21,15 +21,16 @@ jobs:
     timeout-minutes: 360
     container:
       # The tests unpack programs of Debian 12, create namespaces, and boot systemd.
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - name: Install the programs of a host
+        # Most tests run on Debian's Python 3.11, because the datasystem has no wheel for 3.15.
         run: |
           apt-get -qq update
-          apt-get -qq -y install dbus fuse3 groff iproute2 systemd
+          apt-get -qq -y install dbus fuse3 groff iproute2 python3-dev python3-venv systemd
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # The tests of upgrades build earlier releases from the history.
           fetch-depth: 0
