@@ -259,7 +259,7 @@ class DeployedNode:
 
         Raises CommandFailed for an unsupported version, whose status may lack any other key.
         """
-        status = self.request_daemon(f"GET /status{query}")
+        status: StatusJson | None = self.request_daemon(f"GET /status{query}")
         if status and (problem := describe_unsupported(status["version"])):
             raise CommandFailed(problem)
         self.status = status
