@@ -56,9 +56,11 @@ def check_model_access(context: PreflightContext) -> list[Finding]:
 def evaluate_model_access(path: Path) -> str:
     """Return why the model cannot be read, or an empty string."""
     try:
-        if not path.exists():
-            return "does not exist"
+        # Since Python 3.14, `exists` is also false behind a directory that may not be searched.
+        path.stat()
         mode = os.R_OK | os.X_OK if path.is_dir() else os.R_OK
+    except (FileNotFoundError, NotADirectoryError):
+        return "does not exist"
     except OSError as e:
         return e.strerror or str(e)
     return "" if os.access(path, mode) else "cannot be read"
