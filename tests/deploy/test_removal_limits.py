@@ -136,7 +136,8 @@ def test_a_purge_spares_the_compile_dir_that_the_user_has_named(tmp_path, named)
 
 
 def test_each_file_that_the_daemon_saves_is_known():
-    source = "\n".join(file.read_text() for file in ROOT.glob("yrnode/**/*.py"))
+    # The last definition of a name counts, and the relay's MARK_FILE is not in the state directory.
+    source = "\n".join(file.read_text() for file in sorted(ROOT.glob("yrnode/**/*.py"), reverse=True))
     values = dict(re.findall(r'(?m)^(\w+_FILE) = "([^"]+)"', source))
     names = {values[name] for name in re.findall(r"(?:state_dir|self\._dir) / (?:\w+\.)?(\w+_FILE)", source)}
     assert len(names) > 10
