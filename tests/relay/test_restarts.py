@@ -115,8 +115,9 @@ async def test_a_rollout_keeps_the_streams_and_a_failed_successor_changes_nothin
             assert len(list_relay_processes(node, name)) == 1 + 3
             assert is_whole(await stream)
             await until(lambda: have_ended(earlier))
-            # The stream has ended in the earlier relay.
+            # The stream has ended in the earlier relay, and a router behind that has waited for it.
             node.wait("its count", lambda: node.read_counts()["answered"] == 1)
+            assert node.read_counts()["resumed"] == 0
 
             pids = node.pids()
             stream = await begin_stream(http, node)
@@ -175,6 +176,18 @@ async def test_a_leaving_relay_obeys_a_revocation_and_ends_its_requests_after_th
                 assert (response.status, response.headers["Connection"]) == (401, "close")
             assert (await endless).error["code"] == "relay_restarted"
             await until(lambda: have_ended(earlier))
+
+
+async def test_a_frozen_process_of_a_replaced_relay_is_killed_and_a_terminated_one_is_replaced():
+    with relayed({"blue": GROUP}, relay={"processes": 2}) as node:
+        node.wait_for_state()
+        list_relay_processes(node)[1].terminate()
+        node.wait_for_event("router", "process-replaced")
+        assert len(list(node.dir.rglob("router/*/[01].sock"))) == 2
+        earlier = list_relay_processes(node)
+        earlier[1].suspend()
+        assert (await run_cli(node, "restart", "router", "--yes")).returncode == 0
+        await until(lambda: have_ended(earlier), 60)
 
 
 async def test_a_crashed_process_is_replaced_alone_even_without_the_daemon():

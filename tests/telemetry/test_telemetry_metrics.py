@@ -18,6 +18,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.group import GroupKind, GroupRecord, GroupState, Phase, PhaseReport
+from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.telemetry.metrics import Metrics
 
@@ -151,7 +152,8 @@ def test_every_series_has_a_node_and_every_component_one_state(metrics):
 @pytest.mark.parametrize(("kind", "tier"), [(GroupKind.SERVING, "engine"), (GroupKind.CACHE, "cache")])
 def test_the_recovery_of_a_group_has_the_tier_of_its_members(kind, tier):
     name, members = ("serve", ("rank/serve/0",)) if kind is GroupKind.SERVING else ("cache", ("worker",))
-    metrics = Metrics("n0", "1", snapshot)
+    # A group that the snapshot lacks counts as removed, and has no series.
+    metrics = Metrics("n0", "1", lambda: replace(snapshot(), group_layouts={name: GroupLayout(("n0",))}))
     known = restart_timing.Timelines()
     for n in (1, 2):
         state = snapshot(record=GroupRecord(n, GroupState.STOPPING, KILLED))

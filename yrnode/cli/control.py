@@ -81,8 +81,10 @@ def run(args: argparse.Namespace) -> int:
         _wait_until_drained(client, result)
     outcome = "accepted; follow it with: yrnode status --watch"
     # Delete the default in 0.8.0, also in `format_impact`.
-    if result.get("successors") == result["components"] != []:
-        outcome = _wait_for_successor(client, result)
+    if result.get("successors"):
+        _wait_for_successor(client, result)
+        if result["successors"] == result["components"]:
+            outcome = "the new relay serves, and the previous one finishes its requests"
     if obstacles := result["obstacles"]:
         outcome = f"accepted, but {'; '.join(obstacles)}"
     print_result(args, result, [f"{args.verb} {args.target}: {outcome}"])
@@ -106,8 +108,8 @@ def _wait_until_drained(client: DaemonClient, result: dict[str, Any]) -> None:
             print(sanitize_text(f"{verb} {event['target']}: {event['message']}"), file=sys.stderr)
 
 
-def _wait_for_successor(client: DaemonClient, result: dict[str, Any]) -> str:
-    """Wait until the new relay serves, and return the outcome. Raises CommandFailed if it does not."""
+def _wait_for_successor(client: DaemonClient, result: dict[str, Any]) -> None:
+    """Wait until the new relay serves. Raises CommandFailed if it does not."""
     [relay] = result["successors"]
     deadline = time.monotonic() + _SUCCESSOR_TIMEOUT_S
     while time.monotonic() < deadline:
@@ -117,7 +119,7 @@ def _wait_for_successor(client: DaemonClient, result: dict[str, Any]) -> str:
             # An earlier restart may end first.
             has_started |= kind == EventType.SUCCESSOR_STARTING
             if has_started and kind == EventType.READY:
-                return "the new relay serves, and the previous one finishes its requests"
+                return
             if has_started and kind == EventType.SUCCESSOR_FAILED:
                 problem = ": ".join(filter(None, (event["message"], event.get("detail"))))
                 raise CommandFailed(f"restart {relay}: the new relay {problem}; the previous relay keeps serving")
@@ -162,8 +164,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
     elif count := impact["unfinished_requests"]:
         notes.append(f"may abort {describe_unfinished(count)}; --drain waits for them")
     elif impact.get("successors") and not impact["ranks"]:
-        limit = format_time_span(impact["drain_s"])
-        notes.append(f"a new relay starts first, and the previous one finishes its requests within {limit}")
+        notes.append("a new relay starts first, and the previous one gets the time of --drain for its requests")
     elif verb in ("stop", "restart") and impact["router_hands_over"] and not impact["ranks"]:
         notes.append("the router first finishes its requests, and another one gets the new ones")
     elif verb in ("stop", "restart") and (impact["ranks"] or "router" in impact["components"]):

@@ -442,6 +442,8 @@ class NodeView:
     dropped_access_lines: Mapping[str, int] = field(default_factory=dict)
     """By cause, how many requests this node's relay has left out of its access log."""
     is_relay_busy: bool = False
+    has_overlapping_relays: bool = False
+    """An earlier instance of the relay finishes its requests, or a successor starts."""
     """A process of this node's relay transfers data, but has too little CPU time for its load."""
     is_overloaded: bool = False
     """Requests wait in this node's relay, because the ranks have no room."""

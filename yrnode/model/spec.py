@@ -18,9 +18,6 @@ P = TypeVar("P")
 RPC_PORT_PLACEHOLDER = "<rpc_port>"
 """Replaced in a command line by the port that is chosen for each generation."""
 
-INSTANCE_PLACEHOLDER = "<instance>"
-"""Replaced in a relay's command line by the ID of the instance."""
-
 NIC_PLACEHOLDER = "<nic>"
 """Replaced in an environment by the node's network interface. If no interface has the node's address, the variable is
 left out."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from yrnode.model.cause import Reason
-from yrnode.model.spec import INSTANCE_PLACEHOLDER, NIC_PLACEHOLDER, ComponentSpec
+from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.process import directories, instance_output, instance_token, process_table
 from yrnode.process.exit import OnExit
 from yrnode.process.instance import Instance
@@ -78,12 +78,10 @@ def launch_instance(
     """
     if spec.account is not None and spec.account.uid < 0:
         raise LaunchError(f"cannot start {spec.argv[0]}: this host has no user {spec.account.name}")
-    instance = instance_id or create_instance_id()
     argv = [values.get(argument, argument) for argument in spec.argv]
-    if spec.instances_dir is not None:
-        argv = [argument.replace(INSTANCE_PLACEHOLDER, instance) for argument in argv]
     path = record_path or get_record_path(owner.run_dir, spec.name)
     try:
+        instance = instance_id or create_instance_id()
         record = create_record(spec.name, owner, instance, (generation, group_generation), process_table.read_ticks())
         record = replace(record, previous_shared_memory=list_shared_memory())
         # Before the program starts: if yrnode ends now, the next one finds the process by the mark in the record.

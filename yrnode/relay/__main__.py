@@ -1,7 +1,7 @@
-"""The relay's program: fork the processes that serve clients, and replace each one that ends before its time.
+"""The relay's program: fork the processes that serve clients, and replace each one that crashes.
 
 It is started as `python -s …/yrnode/relay/__main__.py SETTINGS`, where SETTINGS is a `RelaySettings` in
-JSON. With an instance, stdin may be the listening socket of an earlier one.
+JSON. If the daemon has started it, stdin may be the listening socket of an earlier instance.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import gc
 import json
 import logging
 import multiprocessing
+import os
 import resource
 import shutil
 import signal
@@ -33,9 +34,12 @@ from yrnode.relay.protocol.tls import share_tls_buffer
 from yrnode.relay.server import serve
 from yrnode.relay.shared_parts import SharedParts
 
-MAX_ENDS = 5
-ENDS_PERIOD_S = 10.0
-"""If one process ends `MAX_ENDS` times in this period, the relay exits, and the daemon reports that."""
+MAX_CRASHES = 5
+CRASH_PERIOD_S = 10.0
+"""If one process crashes `MAX_CRASHES` times in this period, the relay exits, and the daemon reports that."""
+HUNG_S = 30.0
+"""How long a process of a stopping relay may stand still. After a takeover, no check of the daemon would end it."""
+POLL_PERIOD_S = 1.0
 
 
 class _PlacesOnly(logging.Handler):
@@ -61,6 +65,8 @@ class _FirstProcess:
         self._running: dict[int, BaseProcess] = {}
         self._ended_at: list[list[float]] = [[] for _ in range(shared.settings.processes)]
         self._is_stopping = False
+        self._seen_beats: dict[int, tuple[int, int]] = {}
+        """The last heartbeat of each process, and for how many polls it has not changed."""
 
     def run(self) -> int:
         shared = self._shared
@@ -69,7 +75,9 @@ class _FirstProcess:
         signal.signal(signal.SIGTERM, self._stop)
         while self._running:
             numbers = {process.sentinel: number for number, process in self._running.items()}
-            ready = wait([*numbers, shared.progress_socket])
+            ready = wait([*numbers, shared.progress_socket], POLL_PERIOD_S)
+            if self._is_stopping and not ready:
+                self._kill_hung_processes()
             if shared.progress_socket in ready:
                 shared.progress.answer_daemon(shared.progress_socket, shared.listener.socket)
             if not all(self._handle_end(number) for sentinel, number in numbers.items() if sentinel in ready):
@@ -93,8 +101,18 @@ class _FirstProcess:
         for process in self._running.values():
             process.terminate()
 
+    def _kill_hung_processes(self) -> None:
+        """Count polls instead of seconds, because a paused machine would make every process look hung."""
+        for number, process in self._running.items():
+            beat = self._shared.heartbeats[number]
+            last_beat, polls = self._seen_beats.get(number, (beat, 0))
+            polls = polls + 1 if beat == last_beat else 0
+            self._seen_beats[number] = beat, polls
+            if polls * POLL_PERIOD_S >= HUNG_S:
+                process.kill()
+
     def _handle_end(self, number: int) -> bool:
-        """Replace a process unless the relay is stopping. Return False if it has ended too often."""
+        """Replace a process unless the relay is stopping. Return False if it has crashed too often."""
         process = self._running.pop(number)
         process.join()
         self._shared.forget_process(number)
@@ -104,8 +122,8 @@ class _FirstProcess:
             self._shared.control_sockets[number].close()
             return True
         now = time.monotonic()
-        self._ended_at[number] = [at for at in self._ended_at[number] if now - at < ENDS_PERIOD_S] + [now]
-        if len(self._ended_at[number]) >= MAX_ENDS:
+        self._ended_at[number] = [at for at in self._ended_at[number] if now - at < CRASH_PERIOD_S] + [now]
+        if len(self._ended_at[number]) >= MAX_CRASHES:
             return False
         self._shared.replacements[number] += 1
         self._fork(number)
@@ -150,4 +168,5 @@ def main(settings: RelaySettings) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(RelaySettings(**json.loads(sys.argv[-1]))))
+    own_instance = os.environ.get("YRNODE_INSTANCE", "").rpartition("/")[2]
+    sys.exit(main(RelaySettings(**json.loads(sys.argv[1]), instance=own_instance)))

@@ -43,8 +43,6 @@ KEEP_ALIVE_LINGER_S = 6.0
 """The same for a replaced process with open connections. OpenAI's and Anthropic's packages reuse one for 5 s."""
 ACTIVATION_TIMEOUT_S = 120.0
 """How long a successor waits to become active. Its daemon gives up earlier, unless that has ended meanwhile."""
-HUNG_S = 30
-"""How long the event loop of a replaced process may stand still. No check of the daemon would end it."""
 ROUTER_IDLE_S = 2.0
 """How long an idle connection to a rank or the router is kept. uvicorn closes one after 5 s."""
 PERIOD_S = 0.25
@@ -74,11 +72,12 @@ class RelayServer:
         await self._restore_messages()
         self._accept_if_due()
         control_socket = self._shared.control_sockets[self._number]
-        async with await asyncio.start_unix_server(
+        # It is never closed: from Python 3.13, that would remove the path, which a replacement needs.
+        self._control = await asyncio.start_unix_server(
             self._answer_control, sock=control_socket, limit=MAX_MESSAGE_BYTES
-        ):
-            await self._serve()
-            await self._finish_requests()
+        )
+        await self._serve()
+        await self._finish_requests()
         await self._pass_on_totals()
         await self._runner.cleanup()
 
@@ -100,11 +99,16 @@ class RelayServer:
 
     async def _serve(self) -> None:
         started_at = time.monotonic()
+        # A replacement may lack the state that has made its instance active.
+        is_successor = self._shared.listener.is_inherited and not self._shared.replacements[self._number]
         while not self._entry.is_leaving:
             await self._sample_load()
             self._return_memory()
-            is_successor = self._shared.listener.is_inherited and not self._acceptor.has_started
-            if is_successor and time.monotonic() - started_at > ACTIVATION_TIMEOUT_S:
+            if (
+                is_successor
+                and not self._acceptor.has_started
+                and time.monotonic() - started_at > ACTIVATION_TIMEOUT_S
+            ):
                 self._end_instance()
 
     async def _sample_load(self) -> None:
@@ -146,10 +150,9 @@ class RelayServer:
 
     async def _finish_requests(self) -> None:
         while self._entry.active or self._may_get_request():
-            if self._replaced_at < math.inf:
-                signal.alarm(HUNG_S)
+            self._shared.heartbeats[self._number] += 1
             if self._is_drain_over():
-                error = RelayError(503, "relay_restarted", "the request has outlasted the drain of a relay's restart")
+                error = RelayError(503, "relay_restarted", "the relay restarted, and the drain timed out; retry")
                 for cancel in self._context.running.values():
                     cancel(error)
                 await asyncio.sleep(LINGER_S)

@@ -12,6 +12,7 @@ from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.protocol.messages import RelaySettings
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.saved_messages import SavedMessages
+from yrnode.relay.shared_loads import allocate_words
 
 
 class SharedParts:
@@ -25,6 +26,8 @@ class SharedParts:
         self.progress = ProgressCounters(settings.processes)
         self.saved = [SavedMessages() for _ in range(settings.processes)]
         self.replacements = [0] * settings.processes
+        self.heartbeats = allocate_words(settings.processes)
+        """Each process raises its own while it finishes its requests."""
         self.listener = SharedListener(settings)
         settings.socket_dir.mkdir(exist_ok=True)
         self.progress_socket = _bind(settings.progress_socket)

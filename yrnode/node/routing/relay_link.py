@@ -92,6 +92,7 @@ class RelayLink:
     def record_other_reports(self, reports: Mapping[str, Sequence[RelayReport]], prepared: Collection[str]) -> None:
         """Record the reports of the other instances. `prepared`: those that have all ranks and rules."""
         self._other_reports = [report for own in reports.values() for report in own]
+        self.state.has_overlapping_relays = bool(self._other_reports)
         now = time.monotonic()
         with self.state.catch("request records"):
             ended = (sample for report in self._other_reports for sample in report["samples"])
@@ -107,7 +108,7 @@ class RelayLink:
     def record_end(self, instance: str) -> None:
         """Record that the check of an instance has ended. Nothing changes if a successor has taken over."""
         if not any(view.succession and view.instance != instance for view in self.state.components.values()):
-            self._other_reports = ()
+            self.record_other_reports({}, ())
             self.record_reports(())
             self.record_delivery(None)
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -367,6 +368,7 @@ class ComponentRunner:
         self._keep_port(instance)
         successor.report_exit_to(self._handle_exit)
         await prober.close()
+        await _dismiss(earlier)
         return None
 
     # Stop
@@ -398,6 +400,8 @@ class ComponentRunner:
             await self._context.stop_traffic(self.name, must_kill)
         # The other processes of a relay keep their streams if its first one has exited.
         may_remain = self._port.fits(self.view.spec) and self.view.exit_cause is not None
+        if may_remain:
+            await _dismiss(instance)
         while not may_remain and (remaining := await self._end_processes(instance, must_kill, grace_s)):
             await self._wait_for_remaining(remaining)
         if reading is not None:
@@ -442,7 +446,8 @@ class ComponentRunner:
         return await termination.end_processes(processes, instance.list_processes, grace_s)
 
     async def _end_strays(self) -> None:
-        end = partial(component_cleanup.end_marked_processes, self.view.spec, self.owner, self._count_removed)
+        spec = replace(self.view.spec, stop_grace_s=routers.choose_stop_grace_s(self.view, self._create_snapshot()))
+        end = partial(component_cleanup.end_marked_processes, spec, self.owner, self._count_removed)
         while self._may_have_strays and (remaining := await end()):
             await self._wait_for_remaining(remaining)
         self._may_have_strays = False
@@ -472,6 +477,11 @@ class ComponentRunner:
         if self.instance is not None:
             self.instance.close()
         await self.hooks.close()
+
+
+async def _dismiss(instance: Instance) -> None:
+    """Let the processes of a relay stop accepting connections. They finish their requests, and end by themselves."""
+    termination.signal_processes(await asyncio.to_thread(instance.list_processes), signal.SIGTERM)
 
 
 async def _save_ready_at(instance: Instance, now: float) -> None:

@@ -292,7 +292,9 @@ def _is_about_to_stop(component: ComponentView, snapshot: Snapshot) -> bool:
     if component.restart_request is not None or (group is not None and group.restart_request is not None):
         return True
     is_stopping = component.state is ComponentState.STOPPING or not should_run(component, snapshot)
-    is_stopping |= component.tier is Tier.RELAY and successors.must_replace(component, snapshot)
+    is_stopping |= component.tier is Tier.RELAY and (
+        snapshot.has_overlapping_relays or successors.must_replace(component, snapshot)
+    )
     return is_stopping or (group is not None and group.record.state is not GroupState.RUNNING)
 
 

@@ -112,7 +112,7 @@ def closes_router_port(running: str, node: str, snapshot: Snapshot) -> bool:
         running, revisions.current
     ):
         return False
-    return not has_successor_for(running, node, snapshot)
+    return not can_pass_port(running, node, snapshot)
 
 
 def replaces_relay(snapshot: Snapshot) -> bool:
@@ -121,10 +121,10 @@ def replaces_relay(snapshot: Snapshot) -> bool:
     running = revisions.assigned.get(ROUTER, "")
     restarts = revisions.needs_restart(ROUTER, running, revisions.current)
     keeps_relay = revisions.keeps_relay(running, revisions.current)
-    return restarts and not keeps_relay and has_successor_for(running, "", snapshot)
+    return restarts and not keeps_relay and can_pass_port(running, "", snapshot)
 
 
-def has_successor_for(running: str, node: str, snapshot: Snapshot) -> bool:
+def can_pass_port(running: str, node: str, snapshot: Snapshot) -> bool:
     """Whether the node's relay can pass its port to one with the current revision."""
     reports = collect_revision_reports(snapshot).items()
     reported = (report.components.get(ROUTER) for name, report in reports if node in ("", name))

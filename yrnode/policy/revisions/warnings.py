@@ -15,7 +15,7 @@ from yrnode.policy.revisions.joined_groups import describe_block_change, find_sh
 from yrnode.policy.revisions.key_collisions import may_share_keys
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_order import find_failed_twin
-from yrnode.policy.revisions.rollout_plan import RolloutPlan, has_successor_for, plan_rollout
+from yrnode.policy.revisions.rollout_plan import RolloutPlan, can_pass_port, plan_rollout
 from yrnode.policy.routing.stage_pairs import are_two_versions
 
 
@@ -28,7 +28,7 @@ def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
     stays_reachable = (
         snapshot.router_layout.address
         or snapshot.revisions.keeps_relay(running, snapshot.revisions.current)
-        or has_successor_for(running, plan.member, snapshot)
+        or can_pass_port(running, plan.member, snapshot)
     )
     if plan.target == ROUTER and plan.member and not plan.has_outage and not stays_reachable:
         failures.append(f"without router.address, the clients of {plan.member} must use another router meanwhile")

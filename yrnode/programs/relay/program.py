@@ -18,7 +18,7 @@ from yrnode.config.router import Router
 from yrnode.model.check_params import RelayParams
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import INSTANCE_PLACEHOLDER, CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program
@@ -41,7 +41,7 @@ def build_command(settings: messages.RelaySettings) -> tuple[str, ...]:
 
     Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python.
     """
-    argument = json.dumps(asdict(settings))
+    argument = json.dumps({key: value for key, value in asdict(settings).items() if key != "instance"})
     return sys.executable, "-s", str(Path(relay.__file__).with_name("__main__.py")), argument
 
 
@@ -60,7 +60,6 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         processes=router.relay.processes or processes or 1,
         has_tls=router.tls is not None,
         awaits_rules=True,
-        instance=INSTANCE_PLACEHOLDER,
         sends_tickets=router.resumes_streams,
         **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls", "fair_queue")},
     )

@@ -51,7 +51,9 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
         # Delete in 0.8.0: a relay that a release before 0.5.0 has started cannot call both stages.
         own[HANDOFF_SETTING] = True
     place = {key: own[key] for key in ("node", "port", "user")}
-    listener = {LISTENER_DIGEST: {**place, "relay": (router.relay_host, router.is_relay, bool(router.tls))}}
+    listener = {
+        LISTENER_DIGEST: {**place, "relay": (router.relay_host, router.own_port, router.is_relay, bool(router.tls))}
+    }
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
         return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own, **listener})

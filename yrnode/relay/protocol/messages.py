@@ -74,7 +74,7 @@ class RelaySettings:
     has_tls: bool = False
     """Whether the relay serves TLS. It then accepts no connection before the daemon has sent the certificate."""
     instance: str = ""
-    """The ID of this run. Runs overlap, so each has its sockets in a directory with that name below `run_dir`."""
+    """The ID of this run, from its environment. Runs overlap, so each has a directory below `run_dir`."""
 
     @property
     def socket_dir(self) -> Path:
