@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import signal
+import socket
 import time
 from collections.abc import Iterator
 
 import pytest
 
+from tests.support.netns import address
 from tests.support.revisions import apply_changes, run_command
-from tests.support.several_routers import ADDRESS, SeveralRouters, get_other
+from tests.support.several_routers import ADDRESS, PORT, SeveralRouters, get_other
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 TAKE_OVER_S = 6
@@ -68,6 +72,24 @@ def test_a_planned_reboot_of_the_holder_costs_no_request(nodes: SeveralRouters) 
         run_command(nodes[holder], "start", holder)
         assert nodes.wait_serving() == get_other(holder)
     client.assert_nothing_lost()
+
+
+def test_the_kept_port_of_a_relay_that_does_not_return_does_not_keep_the_address(nodes: SeveralRouters) -> None:
+    holder = nodes.wait_serving()
+    run_command(nodes[holder], "pause", "relay")
+    killed_at = time.monotonic()
+    os.killpg(nodes[holder].pids()["relay"], signal.SIGKILL)
+    nodes.wait("the next holder", lambda: nodes.list_holders() == [get_other(holder)] and nodes.can_connect())
+    print(f"the address has moved {time.monotonic() - killed_at:.2f} s after the kill")
+
+    def is_refused() -> bool:
+        with nodes.switch.nodes[holder].entered(), socket.socket() as probe:
+            return probe.connect_ex((address(int(holder[1:])), PORT)) == errno.ECONNREFUSED
+
+    nodes.wait("the release of the port", is_refused)
+    print(f"the port is closed {time.monotonic() - killed_at:.2f} s after the kill")
+    run_command(nodes[holder], "resume", "relay")
+    assert nodes.wait_serving() == get_other(holder)
 
 
 def test_a_router_that_was_cut_off_leaves_the_address_to_the_other(nodes: SeveralRouters) -> None:
