@@ -34,7 +34,7 @@ from tests.support.relay import accepts_connections, build_command, create_setti
 from tests.support.waiting import until
 from yrnode.config.certificates import read_relay_certificate
 from yrnode.injected.middleware import marks
-from yrnode.relay.client import parse_body
+from yrnode.relay.json_body import parse_body
 
 EARLIER_COMMIT = "b66a8e4d"
 """Release 0.4.0, whose relay is the baseline."""

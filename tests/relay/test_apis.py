@@ -11,12 +11,11 @@ from aiohttp.test_utils import make_mocked_request
 
 from tests.support.certs import make_certs
 from tests.support.marked_streams import answer_request
-from tests.support.relay import relay_before
+from tests.support.relay import build_client_arguments, relay_before
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.sdk_clients import KEY, open_sdks, stream_during
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.injected.middleware import marks, switch
-from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError, format_error_event
@@ -30,7 +29,7 @@ BODIES = {CHAT: _CHAT, MESSAGES: _CHAT, RESPONSES: {"model": "tiny", "max_output
 
 def create_client(path, body, content_type="application/json"):
     request = make_mocked_request("POST", path, {"Content-Type": content_type})
-    return RelayClient(request, body, Access(), sends_tickets=True)
+    return RelayClient(*build_client_arguments(request, body))
 
 
 @pytest.mark.parametrize("path", [CHAT, MESSAGES, COUNT, RESPONSES, "/v1/embeddings"])

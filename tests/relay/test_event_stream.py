@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.marked_streams import FORMS, answer_request
+from tests.support.relay import build_client_arguments
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT, number_random_values
 from yrnode.injected.middleware import journal, marks, switch
-from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.event_stream import EventStreamReader
 
@@ -32,7 +32,8 @@ def identity():
 
 class RecordingClient(RelayClient):
     def __init__(self, path, sends_tickets=True):
-        super().__init__(REQUESTS[path], json.dumps(BODY).encode(), Access(), sends_tickets=sends_tickets)
+        body = json.dumps(BODY).encode()
+        super().__init__(*build_client_arguments(REQUESTS[path], body, sends_tickets=sends_tickets))
         self.received = b""
 
     async def write(self, data):

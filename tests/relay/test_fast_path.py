@@ -12,10 +12,10 @@ import pytest
 from aiohttp.test_utils import RawTestServer
 
 from tests.support.marked_streams import FORMS, answer_request
+from tests.support.relay import build_client_arguments
 from tests.support.streams import CHAT, number_random_values
 from tests.support.waiting import until
 from yrnode.injected.middleware import switch
-from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.event_stream import EventStreamReader
 
@@ -58,7 +58,7 @@ async def open_relay(words, disturb):
                     await asyncio.sleep(0)
 
     async def relay(request):
-        client = RelayClient(request, await request.read(), Access(), sends_tickets=True)
+        client = RelayClient(*build_client_arguments(request, await request.read()))
         url = f"http://127.0.0.1:{rank.sockets[0].getsockname()[1]}{request.path}"
         while True:
             with contextlib.suppress(aiohttp.ClientError):

@@ -10,11 +10,12 @@ import pytest
 from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
+from tests.support.relay import build_client_arguments
 from yrnode.injected.middleware import marks
 from yrnode.relay import entry
-from yrnode.relay.access import Access
-from yrnode.relay.client import RelayClient, parse_body
+from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
+from yrnode.relay.json_body import parse_body
 
 CHAT = "/v1/chat/completions"
 REQUEST = make_mocked_request("POST", CHAT)
@@ -69,7 +70,7 @@ def describe_result(parse, body):
 
 
 def create_client(body, request=REQUEST):
-    return RelayClient(request, body, Access(), sends_tickets=True, has_router=False)
+    return RelayClient(*build_client_arguments(request, body, has_router=False))
 
 
 def test_the_parser_agrees_with_the_standard_one():

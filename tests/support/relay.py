@@ -21,6 +21,8 @@ from yrnode.config.relay import Relay
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
 from yrnode.programs.router.relay_health import exchange_state
+from yrnode.relay.access import Access
+from yrnode.relay.body_analysis import analyze_body
 from yrnode.relay.protocol import messages
 from yrnode.relay.protocol.request_record import RequestRecord
 from yrnode.store.codec import load_record
@@ -42,6 +44,13 @@ def create_state(**changes: object) -> dict:
 
 def build_command(settings: messages.RelaySettings) -> list[str]:
     return ["env", *map("=".join, program.ALLOCATOR.items()), *program.build_command(settings)]
+
+
+def build_client_arguments(request, body, *, sends_tickets=True, has_router=True):
+    """Return the arguments of `RelayClient` for a request without an API key."""
+    access = Access()
+    analysis = analyze_body(request, body, access, sends_tickets=sends_tickets, has_router=has_router)
+    return request, body, access, analysis
 
 
 @dataclass

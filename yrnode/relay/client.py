@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import json
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 from aiohttp import web
-from pydantic_core import from_json
 
-from yrnode.injected.middleware import cache_salts, marks
+from yrnode.injected.middleware import marks
 from yrnode.relay.access import Access
-from yrnode.relay.cache_salt import choose_salt, insert_salt
+from yrnode.relay.body_analysis import BodyAnalysis
 from yrnode.relay.cors import build_cors_headers
-from yrnode.relay.demand import read_demand, read_max_tokens
-from yrnode.relay.errors import RelayError, format_error_event
+from yrnode.relay.errors import format_error_event
 from yrnode.relay.headers import copy_headers
+from yrnode.relay.json_body import encode_body
 from yrnode.relay.protocol.messages import CorsRules
 from yrnode.relay.protocol.paths import is_inference
 from yrnode.relay.protocol.request_id import shorten_id
@@ -33,38 +29,30 @@ _UNBUFFERED = {"X-Accel-Buffering": "no"}
 _OWN_STREAM_HEADERS = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache", **_UNBUFFERED}
 UNAVOIDED_SHARE = 1 / 16
 """The share of requests that may go to an avoided replica, and so show whether it has recovered."""
-_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 _RANDOM = random.SystemRandom()
 
 
 class RelayClient:
     """One request of a client, and its response. It outlives the attempts, which all write through it."""
 
-    def __init__(
-        self, request: web.Request, body: bytes, access: Access, *, sends_tickets: bool, has_router: bool = True
-    ) -> None:
-        fields = _parse_fields(request, body)
-        if marks.has_ticket(fields):
-            raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
+    def __init__(self, request: web.Request, body: bytes, access: Access, analysis: BodyAnalysis) -> None:
         self.api = marks.find_api(request.path)
-        is_background = self.api == marks.RESPONSES and fields.get("background")
         self.request = request
         self.access = access
-        self.salt = choose_salt(access, fields)
-        """The salt of the prefix cache of the client's key, or an empty string."""
-        path = request.rel_url.raw_path
-        self.demand = read_demand(request.method, path, fields, body, has_router=has_router, salt=self.salt)
+        self.salt = analysis.salt
+        self.demand = analysis.demand
         if is_test_request(request) or _RANDOM.random() < UNAVOIDED_SHARE:
             self.demand = replace(self.demand, ignores_avoidance=True)
         self.is_inference = is_inference(request.method, request.path)
-        self.may_repeat = self.is_inference and not (is_background or is_test_request(request))
-        self.is_stream = fields.get("stream") is True
+        self.may_repeat = analysis.may_repeat
+        self.is_stream = analysis.is_stream
+        self.asks_for_usage_field = analysis.asks_for_usage_field
+        self.fingerprint = analysis.fingerprint
         self.trace = get_trace(request)
         self.trace.describe_request(
             self.demand.model, len(body), is_inference=self.may_repeat, is_stream=self.is_stream
         )
-        self.trace.record.max_tokens = read_max_tokens(fields)
-        self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
+        self.trace.record.max_tokens = analysis.max_tokens
         self.response = web.StreamResponse(headers=_OWN_STREAM_HEADERS)
         self._has_upstream_headers = False
         self.is_complete = False
@@ -73,43 +61,12 @@ class RelayClient:
         """The step marks of all events that the client has received, each after a comma."""
         self.writes = 0
         self.events = 0
-        self._has_bad_words = bool(fields.get("bad_words"))
+        self._has_bad_words = analysis.has_bad_words
+        self._takes_ticket = analysis.takes_ticket
+        self._ticket = self._encode_ticket()
         self._body = body
-        self._open_arguments = b""
-        """The JSON text of `vllm_xargs` up to where the ticket is inserted. Empty if the body gets no ticket."""
-        self._arguments_at = 0
-        self.asks_for_usage_field = has_router and not self.is_stream
-        if self.salt and fields and self.is_inference and self.demand.may_reach_engine:
-            self._add_salt(fields)
-        if sends_tickets and self.may_repeat and self.api:
-            # A body that is nested too deeply to be encoded passes unchanged.
-            with contextlib.suppress(RecursionError):
-                self._make_room_for_ticket(fields)
-
-    def _add_salt(self, fields: dict[str, Any]) -> None:
-        """Put the salt into the body and into its fields, in place of the client's own. Raises RelayError."""
-        body = insert_salt(self._body, fields, self.salt)
-        fields[cache_salts.FIELD] = self.salt
-        try:
-            self._body = body or encode_body(fields)
-        except RecursionError:
-            raise RelayError(400, "invalid_json", "the request body is nested too deeply") from None
-
-    def _make_room_for_ticket(self, fields: dict[str, Any]) -> None:
-        """Keep the body as a JSON object in UTF-8 without `vllm_xargs`, which each attempt adds at its end."""
-        arguments = fields.get(marks.ARGUMENTS) or {}
-        others = {name: value for name, value in fields.items() if name != marks.ARGUMENTS}
-        if not (others and isinstance(arguments, dict)):
-            return
-        body = self._body.strip()
-        if marks.ARGUMENTS in fields or not (body.startswith(b"{") and body.endswith(b"}")):
-            body = encode_body(others)
-        self._body = body
-        self._arguments_at = len(body) - len(b"}")
-        own_arguments = encode_body(arguments)[1:-1] + b"," if arguments else b""
-        if self.asks_for_usage_field:
-            own_arguments += b'"%s":1,' % marks.USAGE_FIELD.encode()
-        self._open_arguments = b'"%s":{%s' % (marks.ARGUMENTS.encode(), own_arguments)
+        if analysis.ending:
+            self._body = b"".join((memoryview(body)[: analysis.kept_bytes], analysis.ending, self._ticket))
 
     @property
     def short_id(self) -> str:
@@ -126,11 +83,17 @@ class RelayClient:
 
         It replaces the stored body, so that memory has one copy.
         """
-        if self._open_arguments:
-            others = memoryview(self._body)[: self._arguments_at]
-            ticket = encode_body(marks.create_ticket(self.steps)).removeprefix(b"{")
-            self._body = b"".join((others, b",", self._open_arguments, ticket, b"}"))
+        ticket = self._encode_ticket()
+        if ticket != self._ticket:
+            self._body = b"".join((memoryview(self._body)[: -len(self._ticket)], ticket))
+            self._ticket = ticket
         return self._body
+
+    def _encode_ticket(self) -> bytes:
+        """Return the end of the body from the ticket on, or nothing if it gets no ticket."""
+        if not self._takes_ticket:
+            return b""
+        return encode_body(marks.create_ticket(self.steps)).removeprefix(b"{") + b"}"
 
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
         if not self.response.prepared:
@@ -202,44 +165,3 @@ def _create_response(status: int, headers: Mapping[str, str]) -> web.StreamRespo
     if response.content_type == EVENT_STREAM:
         response.headers.update(_UNBUFFERED)
     return response
-
-
-def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
-    """Return the fields of a JSON object, and none for any other body. Raises RelayError if JSON is required."""
-    try:
-        fields = parse_body(body)
-    except json.JSONDecodeError as e:
-        problem = f"is not valid JSON: {e}"
-    except UnicodeDecodeError:
-        problem = "is not valid JSON: it is not UTF-8"
-    except (ValueError, RecursionError):
-        # It is refused whatever its headers are, because a rank with higher limits could find a ticket in it.
-        message = "the request body is not valid JSON: it is nested too deeply, or contains a number that is too long"
-        raise RelayError(400, "invalid_json", message) from None
-    else:
-        if isinstance(fields, dict):
-            return fields
-        problem = "is not a JSON object"
-    if _needs_json(request):
-        raise RelayError(400, "invalid_json", f"the request body {problem}")
-    return {}
-
-
-def _needs_json(request: web.Request) -> bool:
-    if not is_inference(request.method, request.path):
-        return False
-    return request.content_type == "application/json" or request.path.endswith(marks.APIS)
-
-
-def parse_body(body: bytes) -> object:
-    """Parse a request body as vLLM does: return or raise what `json.loads` would, in less time."""
-    try:
-        return from_json(body, allow_inf_nan=True, cache_strings="all")
-    except ValueError:
-        # Only `json.loads` accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
-        return json.loads(body)
-
-
-def encode_body(value: object) -> bytes:
-    """Encode a value as compact JSON in UTF-8, in which a lone surrogate is escaped."""
-    return _ENCODER.encode(value).encode(errors="backslashreplace")

@@ -15,6 +15,8 @@ from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
 """Matches the field `model` of a multipart form, which is how audio is uploaded."""
+MAX_MODEL_LENGTH = 4096
+"""The length at which a model's name is cut, so that a request does not keep its body twice."""
 MAX_SEQUENCES = 4096
 """The most sequences that one request counts as, whatever number its body has."""
 _BY_RESPONSE_ID = re.compile("GET .*/responses/[^/]+|POST .*/responses/[^/]+/cancel")
@@ -150,7 +152,7 @@ def _read_model(fields: Mapping[str, Any], body: bytes) -> str:
     if not fields and (found := _FORM_MODEL.search(body)):
         return found[1].decode(errors="replace")
     model = fields.get("model")
-    return model if isinstance(model, str) else ""
+    return model[:MAX_MODEL_LENGTH] if isinstance(model, str) else ""
 
 
 def _fits_vllm_router(path: str, fields: Mapping[str, Any]) -> bool:

@@ -11,6 +11,8 @@ from http import HTTPStatus
 import aiohttp
 from aiohttp import web
 
+from yrnode.relay.access import Access
+from yrnode.relay.body_analysis import BodyAnalyzer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.content_encoding import BodyDecoder, read_encoding
 from yrnode.relay.context import RelayContext
@@ -39,6 +41,7 @@ class RelayEntry:
     def __init__(self, context: RelayContext) -> None:
         self._context = context
         self._decoder = BodyDecoder(context.settings.max_body)
+        self._analyzer = BodyAnalyzer(context.settings)
         self.guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
         self.active = 0
         """The number of requests that have not ended."""
@@ -83,15 +86,7 @@ class RelayEntry:
             if (answer := await answer_itself(context, request, access)) is not None:
                 add_cors_headers(request, answer, context.balancer.table.cors_rules)
                 return answer
-            body = await self._read_body(request, sizes)
-            if body and (encoding := read_encoding(request)):
-                body = await self._decode_body(body, encoding, sizes)
-            settings = context.settings
-            client = RelayClient(
-                request, body, access, sends_tickets=settings.sends_tickets, has_router=bool(settings.router_url)
-            )
-            # The client keeps its own copy, with the ticket.
-            del body
+            client = await self._receive_request(request, access, sizes)
         except RelayError as e:
             context.record_refusal(request, e)
             return e.create_response(request.path)
@@ -103,6 +98,13 @@ class RelayEntry:
             self.active -= 1
             context.bodies.used_bytes -= sum(sizes)
             self.answered_at = time.monotonic()
+
+    async def _receive_request(self, request: web.Request, access: Access, sizes: list[int]) -> RelayClient:
+        """Read, decode and analyze the body, of which only the returned client keeps a copy. Raises RelayError."""
+        body = await self._read_body(request, sizes)
+        if body and (encoding := read_encoding(request)):
+            body = await self._decode_body(body, encoding, sizes)
+        return RelayClient(request, body, access, await self._analyzer.analyze(request, body, access))
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
         """Read the request body, or raise RelayError if it is too large or too slow.

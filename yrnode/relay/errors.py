@@ -41,6 +41,10 @@ class RelayError(Exception):
         self.code = code
         self._is_final = is_final or status == 504
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let the error pass from a child process to its parent."""
+        return RelayError, (self.status, self.code, str(self)), vars(self)
+
     def create_response(self, path: str = "") -> web.Response:
         """Return the error in the form of the API at the request's `path`."""
         error = {"message": str(self), "type": _OPENAI_TYPE, "param": None, "code": self.code}

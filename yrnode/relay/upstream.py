@@ -18,6 +18,7 @@ from yrnode.relay.headers import build_request_headers
 from yrnode.relay.prompt_work import RankInflows
 from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.protocol.request_record import SENT, AttemptRecord
+from yrnode.relay.protocol.sliced_body import SlicedBody
 from yrnode.relay.rank_choice import Target
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
@@ -129,18 +130,19 @@ class Upstream:
         if client.salt:
             headers.append((cache_salts.SALT_HEADER, client.salt))
         headers = client.access.authorize(headers, chosen.group, client.demand.model)
+        body = client.build_body()
         if chosen.prefill is None:
             return self._context.http.request(
                 client.request.method,
                 URL(chosen.url + path, encoded=True),
                 headers=headers,
-                data=client.build_body() or None,
+                data=SlicedBody(body) if body else None,
                 allow_redirects=False,
             )
         prefill_headers = client.access.authorize_prefill(headers, chosen.prefill.group, chosen.group)
         prefill = StageRank(chosen.prefill.url, prefill_headers)
         self._call = HandoffCall(self._context.http, prefill, StageRank(chosen.url, headers), path)
-        return self._call.open(client.build_body(), lambda: self._record_handoff(prefill.url))
+        return self._call.open(body, lambda: self._record_handoff(prefill.url))
 
     def leave_unused_decode(self, removed_group: str) -> bool:
         """End the attempt if its decode rank is removed before it has the request. Return whether it is ended."""

@@ -18,6 +18,7 @@ from yarl import URL
 
 from yrnode.injected.middleware import handoffs
 from yrnode.injected.middleware.handoffs import HandoffStage
+from yrnode.relay.protocol.sliced_body import SlicedBody, slice_body
 
 
 class StageUnavailable(aiohttp.ClientError):
@@ -97,14 +98,16 @@ class HandoffCall:
             call.cancel()
             call.add_done_callback(_release_response)
 
-    async def send(self, stage: HandoffStage, data: bytes | AsyncIterator[bytes]) -> aiohttp.ClientResponse:
+    async def send(
+        self, stage: HandoffStage, data: bytes | AsyncIterator[bytes | memoryview]
+    ) -> aiohttp.ClientResponse:
         rank, peer = (self._prefill, self._decode) if stage is HandoffStage.PREFILL else (self._decode, self._prefill)
         own = {handoffs.STAGE_HEADER: stage.value, handoffs.ID_HEADER: self.id, handoffs.PEER_HEADER: peer.url}
         response = await self._http.request(
             handoffs.METHOD,
             URL(rank.url + self._path, encoded=True),
             headers=[*rank.headers, *own.items()],
-            data=data,
+            data=SlicedBody(data) if isinstance(data, bytes) else data,
             expect100=stage is HandoffStage.DECODE,
             allow_redirects=False,
             # The ranks have certificates for other host names.
@@ -126,7 +129,7 @@ class HandoffCall:
         self._removal.cancel()
         return not self._decode_body.done()
 
-    async def _produce_decode_body(self) -> AsyncIterator[bytes]:
+    async def _produce_decode_body(self) -> AsyncIterator[bytes | memoryview]:
         """Yield the handoffs and the client's body for decode, once prefill is done.
 
         aiohttp begins to read this after 100 Continue, so its start proves that decode has recorded its claim.
@@ -134,7 +137,8 @@ class HandoffCall:
         self._claim.set_result(None)
         body = await asyncio.shield(self._decode_body)
         yield self._handoffs
-        yield body
+        for part in slice_body(body):
+            yield part
 
     async def _wait_beside_decode(self, step: asyncio.Future[Any]) -> None:
         """Wait for the step. Raise StageUnavailable if decode fails first, since no rank would fetch the blocks."""

@@ -1,0 +1,187 @@
+"""Do all work that needs a request's parsed body: check it, describe it, and prepare it for the ranks.
+
+The result is small, so a child process can do the work for a body that would pause the streams.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from aiohttp import web
+
+from yrnode.injected.middleware import cache_salts, marks
+from yrnode.relay.access import Access
+from yrnode.relay.cache_salt import choose_salt, insert_salt
+from yrnode.relay.child_process import run_in_child
+from yrnode.relay.demand import Demand, read_demand, read_max_tokens
+from yrnode.relay.errors import RelayError
+from yrnode.relay.json_body import encode_body, estimate_values, parse_body
+from yrnode.relay.protocol.messages import RelaySettings
+from yrnode.relay.protocol.paths import is_inference
+from yrnode.relay.request_trace import is_test_request
+
+ALWAYS_LIGHT_BYTES = 1 << 18
+MAX_LIGHT_BYTES = 1 << 20
+MAX_LIGHT_VALUES = 40_000
+"""Within these limits, the slowest known body takes about 0.15 s: it has floats that must be encoded again."""
+
+
+@dataclass(frozen=True)
+class BodyAnalysis:
+    """What the relay needs of a request's body. The ranks get its first `kept_bytes`, followed by `ending`."""
+
+    demand: Demand
+    fingerprint: str
+    salt: str
+    """The salt of the prefix cache of the client's key, or an empty string."""
+    may_repeat: bool
+    is_stream: bool
+    max_tokens: int | None
+    has_bad_words: bool
+    asks_for_usage_field: bool
+    kept_bytes: int
+    ending: bytes
+    takes_ticket: bool
+    """Whether `ending` stops within `vllm_xargs`, where each attempt inserts its ticket."""
+
+
+class BodyAnalyzer:
+    """Analyzes the bodies of one process: a light one at once, and any other in a child process."""
+
+    def __init__(self, settings: RelaySettings) -> None:
+        self._analyze = partial(
+            analyze_body, sends_tickets=settings.sends_tickets, has_router=bool(settings.router_url)
+        )
+        self._turn = asyncio.Lock()
+
+    async def analyze(self, request: web.Request, body: bytes, access: Access) -> BodyAnalysis:
+        """Return the analysis, or raise RelayError."""
+        if _is_light(body):
+            return self._analyze(request, body, access)
+        # Parsed values take several times the memory of their text, and are outside of `max_bytes`.
+        async with self._turn:
+            try:
+                return await run_in_child(partial(self._analyze, request, body, access))
+            except OSError as e:
+                raise RelayError(503, "too_many_bytes", f"the relay cannot parse a large request now: {e}") from None
+
+
+def _is_light(body: bytes) -> bool:
+    if len(body) <= ALWAYS_LIGHT_BYTES:
+        return True
+    return len(body) <= MAX_LIGHT_BYTES and estimate_values(body) <= MAX_LIGHT_VALUES
+
+
+def analyze_body(
+    request: web.Request, body: bytes, access: Access, *, sends_tickets: bool, has_router: bool = True
+) -> BodyAnalysis:
+    """Return the analysis, or raise RelayError. This has no side effects."""
+    fields = _parse_fields(request, body)
+    if marks.has_ticket(fields):
+        raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
+    api = marks.find_api(request.path)
+    salt = choose_salt(access, fields)
+    demand = read_demand(request.method, request.rel_url.raw_path, fields, body, has_router=has_router, salt=salt)
+    infers = is_inference(request.method, request.path)
+    is_background = api == marks.RESPONSES and fields.get("background")
+    may_repeat = infers and not (is_background or is_test_request(request))
+    is_stream = fields.get("stream") is True
+    asks_for_usage_field = has_router and not is_stream
+    prepared = _PreparedBody(body, fields)
+    if salt and fields and infers and demand.may_reach_engine:
+        prepared.add_salt(salt)
+    if sends_tickets and may_repeat and api:
+        # A body that is nested too deeply to be encoded passes unchanged.
+        with contextlib.suppress(RecursionError):
+            prepared.make_room_for_ticket(asks_for_usage_field=asks_for_usage_field)
+    kept_bytes, ending = prepared.find_change()
+    return BodyAnalysis(
+        demand=demand,
+        fingerprint=hashlib.sha256(body).hexdigest()[:32],
+        salt=salt,
+        may_repeat=may_repeat,
+        is_stream=is_stream,
+        max_tokens=read_max_tokens(fields),
+        has_bad_words=bool(fields.get("bad_words")),
+        asks_for_usage_field=asks_for_usage_field,
+        kept_bytes=kept_bytes,
+        ending=ending,
+        takes_ticket=bool(prepared.open_arguments),
+    )
+
+
+class _PreparedBody:
+    """The body for the ranks. It keeps the client's bytes where it can, because encoding is slow."""
+
+    def __init__(self, body: bytes, fields: dict[str, Any]) -> None:
+        self._original = body
+        self._body = body
+        self._fields = fields
+        self.open_arguments = b""
+        """The JSON text of `vllm_xargs` up to the ticket, which replaces the last brace. Empty without a ticket."""
+
+    def add_salt(self, salt: str) -> None:
+        """Put the salt in place of the client's own. Raises RelayError."""
+        body = insert_salt(self._body, self._fields, salt)
+        self._fields = self._fields | {cache_salts.FIELD: salt}
+        try:
+            self._body = body or encode_body(self._fields)
+        except RecursionError:
+            raise RelayError(400, "invalid_json", "the request body is nested too deeply") from None
+
+    def make_room_for_ticket(self, *, asks_for_usage_field: bool) -> None:
+        """Make the body a JSON object in UTF-8 whose last field is `vllm_xargs`."""
+        arguments = self._fields.get(marks.ARGUMENTS) or {}
+        others = {name: value for name, value in self._fields.items() if name != marks.ARGUMENTS}
+        if not (others and isinstance(arguments, dict)):
+            return
+        body = self._body.strip()
+        if marks.ARGUMENTS in self._fields or not (body.startswith(b"{") and body.endswith(b"}")):
+            body = encode_body(others)
+        own_arguments = encode_body(arguments)[1:-1] + b"," if arguments else b""
+        if asks_for_usage_field:
+            own_arguments += b'"%s":1,' % marks.USAGE_FIELD.encode()
+        self._body = body
+        self.open_arguments = b',"%s":{%s' % (marks.ARGUMENTS.encode(), own_arguments)
+
+    def find_change(self) -> tuple[int, bytes]:
+        """Return how many of the client's bytes are kept, and the bytes that follow them."""
+        end = len(self._body) - len(b"}") if self.open_arguments else len(self._body)
+        if self._body is self._original:
+            return end, self.open_arguments
+        before_last_brace = memoryview(self._original)[: max(0, self._original.rfind(b"}"))]
+        kept = len(before_last_brace) if self._body.startswith(before_last_brace, 0, end) else 0
+        return kept, b"".join((memoryview(self._body)[kept:end], self.open_arguments))
+
+
+def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
+    """Return the fields of a JSON object, and none for any other body. Raises RelayError if JSON is required."""
+    try:
+        fields = parse_body(body)
+    except json.JSONDecodeError as e:
+        problem = f"is not valid JSON: {e}"
+    except UnicodeDecodeError:
+        problem = "is not valid JSON: it is not UTF-8"
+    except (ValueError, RecursionError):
+        # It is refused whatever its headers are, because a rank with higher limits could find a ticket in it.
+        message = "the request body is not valid JSON: it is nested too deeply, or contains a number that is too long"
+        raise RelayError(400, "invalid_json", message) from None
+    else:
+        if isinstance(fields, dict):
+            return fields
+        problem = "is not a JSON object"
+    if _needs_json(request):
+        raise RelayError(400, "invalid_json", f"the request body {problem}")
+    return {}
+
+
+def _needs_json(request: web.Request) -> bool:
+    if not is_inference(request.method, request.path):
+        return False
+    return request.content_type == "application/json" or request.path.endswith(marks.APIS)
