@@ -244,6 +244,10 @@ else ifeq ($(ONLY),bodies)
 # The cost of a large request, beside vllm-router and nginx.
 bench: $(VENV)/.dev parts $(ROUTER)/bin/vllm-router
 	@$(PY) -m bench.bodies $(ROUTER)/bin/vllm-router $(PARTS)/../sbin/nginx $(ARGS)
+else ifeq ($(ONLY),pauses)
+# How long a single request body pauses another stream.
+bench: $(VENV)/.dev
+	@$(PY) -m bench.pauses $(ARGS)
 else ifeq ($(ONLY),records)
 # The cost of the records and the access log, beside 0.6.0. `ARGS=--help` lists the options.
 bench: $(VENV)/.dev

@@ -31,9 +31,13 @@ async def run_in_child(function: Callable[[], T]) -> T:
     finally:
         os.kill(pid, signal.SIGKILL)
         loop.run_in_executor(None, os.waitpid, pid, 0)
-    if isinstance(result, Exception):
+    if not isinstance(result, Exception):
+        return cast("T", result)
+    try:
         raise result
-    return cast("T", result)
+    finally:
+        # A reference cycle through the traceback would keep the function's arguments in memory.
+        del result
 
 
 def _start_child(function: Callable[[], object]) -> tuple[int, IO[bytes]]:

@@ -6,7 +6,9 @@ import asyncio
 import io
 import sys
 import time
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from http import HTTPStatus
+from typing import cast
 
 import aiohttp
 from aiohttp import web
@@ -14,13 +16,19 @@ from aiohttp import web
 from yrnode.relay.access import Access
 from yrnode.relay.body_analysis import BodyAnalyzer
 from yrnode.relay.client import RelayClient
+from yrnode.relay.connections import (
+    ClientConnection,
+    ConnectionLimits,
+    ConnectionTable,
+    LimitedServer,
+    require_small_head,
+)
 from yrnode.relay.content_encoding import BodyDecoder, read_encoding
 from yrnode.relay.context import RelayContext
 from yrnode.relay.cors import add_cors_headers, expose_header
 from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
 from yrnode.relay.guard import EntryGuard
-from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.protocol.request_id import ID_HEADER
@@ -42,6 +50,7 @@ class RelayEntry:
         self._context = context
         self._decoder = BodyDecoder(context.settings.max_body)
         self._analyzer = BodyAnalyzer(context.settings)
+        self._connections = ConnectionTable(ConnectionLimits.fit_open_files())
         self.guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
         self.active = 0
         """The number of requests that have not ended."""
@@ -49,16 +58,17 @@ class RelayEntry:
         self.is_leaving = False
         """Whether each response closes its connection, so that the client's next request reaches another process."""
 
-    async def create_runner(self) -> web.AppRunner:
+    async def create_runner(self) -> web.BaseRunner:
         """Create the HTTP server, which does not listen by itself."""
         app = web.Application()
         app.router.add_route("*", "/{path:(?s:.*)}", self._record_request, expect_handler=_postpone_continue)
         app.on_response_prepare.append(self._add_cors_to_error)
         app.on_response_prepare.append(_add_request_id)
         app.on_response_prepare.append(self._close_if_leaving)
-        runner = web.AppRunner(
-            app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES
-        )
+        # An application's own runner cannot create another protocol.
+        application = web.AppRunner(app)
+        await application.setup()
+        runner = web.ServerRunner(LimitedServer(cast("web.Server", application.server), self._connections))
         await runner.setup()
         return runner
 
@@ -81,23 +91,36 @@ class RelayEntry:
         context = self._context
         self.active += 1
         sizes: list[int] = []
-        try:
-            access = await self.guard.admit(request)
-            if (answer := await answer_itself(context, request, access)) is not None:
-                add_cors_headers(request, answer, context.balancer.table.cors_rules)
-                return answer
-            client = await self._receive_request(request, access, sizes)
-        except RelayError as e:
-            context.record_refusal(request, e)
-            return e.create_response(request.path)
-        else:
-            return await (
-                RelayDelivery(context, client).run() if client.may_repeat else pass_through(context, client)
-            )
-        finally:
-            self.active -= 1
-            context.bodies.used_bytes -= sum(sizes)
-            self.answered_at = time.monotonic()
+        with ExitStack() as admission:
+            try:
+                require_small_head(request)
+                access = await self.guard.admit(request)
+                admission.enter_context(self._reserve_capacity(request))
+                if (answer := await answer_itself(context, request, access)) is not None:
+                    add_cors_headers(request, answer, context.balancer.table.cors_rules)
+                    return answer
+                client = await self._receive_request(request, access, sizes)
+            except RelayError as e:
+                context.record_refusal(request, e)
+                return e.create_response(request.path)
+            else:
+                return await (
+                    RelayDelivery(context, client).run() if client.may_repeat else pass_through(context, client)
+                )
+            finally:
+                self.active -= 1
+                context.bodies.used_bytes -= sum(sizes)
+                self.answered_at = time.monotonic()
+
+    def _reserve_capacity(self, request: web.Request) -> AbstractContextManager[None]:
+        """Return a context that counts the request's connection as busy. Raises RelayError at a saturation."""
+        if self.guard.is_anonymous(request):
+            return nullcontext()
+        # A refusal of the daemon's own request would restart the relay.
+        is_exempt = get_trace(request).is_routine
+        if not is_exempt and self._context.saturation.is_saturated(time.monotonic()):
+            raise RelayError(503, "relay_saturated", "the relay lacks the CPU time for another request")
+        return self._connections.admit(cast("ClientConnection", request.protocol), is_exempt=is_exempt)
 
     async def _receive_request(self, request: web.Request, access: Access, sizes: list[int]) -> RelayClient:
         """Read, decode and analyze the body, of which only the returned client keeps a copy. Raises RelayError."""

@@ -71,6 +71,10 @@ class EntryGuard:
             raise RelayError(403, "path_closed", "this path is not allowed; correct it, or add it to router.paths")
         return Access(self._ring, keys, groups, is_restricted=True, key=key)
 
+    def is_anonymous(self, request: web.BaseRequest) -> bool:
+        """Return whether this is a health check or a CORS preflight, which anyone may send."""
+        return self._is_health_check(request) or (is_preflight(request) and not request.body_exists)
+
     async def _find_named_key(self, offered: tuple[str, ...]) -> ClientKey | None:
         for key in offered:
             if key.startswith(NAMED_KEY_PREFIX):

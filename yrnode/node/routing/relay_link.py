@@ -47,7 +47,7 @@ OVERLOAD = Cause(
 LONG_WAIT_S = 30.0
 """A longer wait in the fair queue is an overload. The problem stays for this time too, so that it does not flap."""
 LIMIT_DETAILS: dict[RelayLimit, str] = {
-    "processes": "requests are delayed for lack of CPU time; raise it if the host has idle cores",
+    "processes": "requests are delayed or get status 503; raise it if the host has idle cores",
     "max_bytes": "requests get status 503; raise it if the ranks serve and the host has the memory",
     "max_waiting": "requests get status 503; fix any outage first, and otherwise add a replica",
 }
