@@ -57,11 +57,13 @@ def test_broken_json_is_refused_in_the_form_of_its_api(path):
 def test_a_body_for_a_router_only_gains_its_ticket_and_the_request_for_its_tokens(body):
     fields = json.loads(body)
     fields[marks.ARGUMENTS] = (fields.get(marks.ARGUMENTS) or {}) | {marks.USAGE_FIELD: 1} | marks.create_ticket()
-    assert [json.loads(create_client(path, body).build_body()) for path in BODIES] == [fields] * 3
+    assert [json.loads(bytes(create_client(path, body).build_body())) for path in BODIES] == [fields] * 3
 
 
 def test_an_upload_needs_no_json():
-    assert create_client("/v1/audio/transcriptions", b"--\xff", "multipart/form-data").build_body() == b"--\xff"
+    assert (
+        bytes(create_client("/v1/audio/transcriptions", b"--\xff", "multipart/form-data").build_body()) == b"--\xff"
+    )
 
 
 @pytest.mark.parametrize(

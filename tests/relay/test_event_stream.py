@@ -41,7 +41,7 @@ class RecordingClient(RelayClient):
         self.received += data
 
     def ask_rank(self, words, fails_at=None):
-        return answer_request(self.request.path, json.loads(self.build_body()), words, fails_at)
+        return answer_request(self.request.path, json.loads(bytes(self.build_body())), words, fails_at)
 
     async def read(self, stream, splits=(), breaks_off=False):
         """Return whether the relay takes the stream for complete."""

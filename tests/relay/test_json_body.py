@@ -92,7 +92,7 @@ def test_a_body_keeps_its_meaning_and_cannot_bring_a_ticket():
             with pytest.raises(RelayError, match="is reserved"):
                 create_client(body)
             continue
-        sent = create_client(body).build_body()
+        sent = bytes(create_client(body).build_body())
         arguments = fields.pop(marks.ARGUMENTS, None) or {}
         if fields and isinstance(arguments, dict):
             assert repr(json.loads(sent)) == repr(fields | {marks.ARGUMENTS: arguments | marks.create_ticket()}), body
@@ -105,13 +105,14 @@ def test_a_body_keeps_its_meaning_and_cannot_bring_a_ticket():
 def test_a_usual_body_needs_neither_the_slow_parser_nor_a_new_encoding(monkeypatch, space):
     monkeypatch.delattr(json, "loads")
     members = '{ "prompt": "文\\u6587\\n"'.encode()
-    assert create_client(space + members + b"}" + space).build_body().startswith(members + b',"vllm_xargs":')
+    sent = bytes(create_client(space + members + b"}" + space).build_body())
+    assert sent.startswith(members + b',"vllm_xargs":')
 
 
 @pytest.mark.parametrize("form", [b'{"a":%s}', b'{"a":%s,"vllm_xargs":{}}', b'{"a":1,"vllm_xargs":{"b":%s}}'])
 def test_deep_nesting_passes_or_is_refused(form):
     def build_in_deeper_stack(client, frames):
-        return build_in_deeper_stack(client, frames - 1) if frames else client.build_body()
+        return build_in_deeper_stack(client, frames - 1) if frames else bytes(client.build_body())
 
     results = set()
     limit = sys.getrecursionlimit()

@@ -19,6 +19,7 @@ from yrnode.relay.json_body import encode_body
 from yrnode.relay.protocol.messages import CorsRules
 from yrnode.relay.protocol.paths import is_inference
 from yrnode.relay.protocol.request_id import shorten_id
+from yrnode.relay.protocol.sliced_body import SlicedBody
 from yrnode.relay.request_trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
@@ -63,10 +64,9 @@ class RelayClient:
         self.events = 0
         self._has_bad_words = analysis.has_bad_words
         self._takes_ticket = analysis.takes_ticket
-        self._ticket = self._encode_ticket()
-        self._body = body
-        if analysis.ending:
-            self._body = b"".join((memoryview(body)[: analysis.kept_bytes], analysis.ending, self._ticket))
+        self._ending = analysis.ending
+        # An empty view would keep the whole body in memory.
+        self._kept_body = memoryview(body)[: analysis.kept_bytes] if analysis.kept_bytes else b""
 
     @property
     def short_id(self) -> str:
@@ -78,22 +78,12 @@ class RelayClient:
         # It marks a stream with `bad_words`, but would complete a banned sequence after a cut.
         return (bool(self.steps) and not self._has_bad_words) or not self.writes
 
-    def build_body(self) -> bytes:
-        """Return the request body with the current ticket.
-
-        It replaces the stored body, so that memory has one copy.
-        """
-        ticket = self._encode_ticket()
-        if ticket != self._ticket:
-            self._body = b"".join((memoryview(self._body)[: -len(self._ticket)], ticket))
-            self._ticket = ticket
-        return self._body
-
-    def _encode_ticket(self) -> bytes:
-        """Return the end of the body from the ticket on, or nothing if it gets no ticket."""
+    def build_body(self) -> SlicedBody:
+        """Return the request body with the current ticket."""
         if not self._takes_ticket:
-            return b""
-        return encode_body(marks.create_ticket(self.steps)).removeprefix(b"{") + b"}"
+            return SlicedBody(self._kept_body, self._ending)
+        ticket = encode_body(marks.create_ticket(self.steps)).removeprefix(b"{")
+        return SlicedBody(self._kept_body, self._ending, ticket + b"}")
 
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
         if not self.response.prepared:

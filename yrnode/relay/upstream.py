@@ -18,7 +18,6 @@ from yrnode.relay.headers import build_request_headers
 from yrnode.relay.prompt_work import RankInflows
 from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.protocol.request_record import SENT, AttemptRecord
-from yrnode.relay.protocol.sliced_body import SlicedBody
 from yrnode.relay.rank_choice import Target
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
@@ -136,7 +135,7 @@ class Upstream:
                 client.request.method,
                 URL(chosen.url + path, encoded=True),
                 headers=headers,
-                data=SlicedBody(body) if body else None,
+                data=body if body.size else None,
                 allow_redirects=False,
             )
         prefill_headers = client.access.authorize_prefill(headers, chosen.prefill.group, chosen.group)

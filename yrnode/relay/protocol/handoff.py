@@ -18,7 +18,9 @@ from yarl import URL
 
 from yrnode.injected.middleware import handoffs
 from yrnode.injected.middleware.handoffs import HandoffStage
-from yrnode.relay.protocol.sliced_body import SlicedBody, slice_body
+from yrnode.relay.protocol.sliced_body import SlicedBody
+
+Body = bytes | SlicedBody
 
 
 class StageUnavailable(aiohttp.ClientError):
@@ -52,12 +54,12 @@ class HandoffCall:
         self._calls: dict[HandoffStage, asyncio.Task[aiohttp.ClientResponse]] = {}
         self._claim: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._handoffs = b""
-        self._decode_body: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._decode_body: asyncio.Future[Body] = asyncio.get_running_loop().create_future()
         self._removal: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @asynccontextmanager
     async def open(
-        self, body: bytes, on_handoff: Callable[[], None] = lambda: None
+        self, body: Body, on_handoff: Callable[[], None] = lambda: None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Yield the response of decode, or that of prefill if it has no handoffs, such as an error."""
         try:
@@ -76,7 +78,7 @@ class HandoffCall:
         self._calls[HandoffStage.DECODE] = asyncio.create_task(sending)
         await self._wait_beside_decode(self._claim)
 
-    async def run_prefill(self, body: bytes) -> aiohttp.ClientResponse | None:
+    async def run_prefill(self, body: Body) -> aiohttp.ClientResponse | None:
         """Send the body to prefill and store its handoffs. Return None, or its response if that has no handoffs."""
         self.stage = HandoffStage.PREFILL
         prefill = self._calls[HandoffStage.PREFILL] = asyncio.create_task(self._read_prefill(body))
@@ -88,7 +90,7 @@ class HandoffCall:
         self.stage = HandoffStage.DECODE
         return None
 
-    async def run_decode(self, body: bytes) -> aiohttp.ClientResponse:
+    async def run_decode(self, body: Body) -> aiohttp.ClientResponse:
         self._decode_body.set_result(body)
         return await self._calls[HandoffStage.DECODE]
 
@@ -99,7 +101,7 @@ class HandoffCall:
             call.add_done_callback(_release_response)
 
     async def send(
-        self, stage: HandoffStage, data: bytes | AsyncIterator[bytes | memoryview]
+        self, stage: HandoffStage, data: Body | AsyncIterator[bytes | memoryview]
     ) -> aiohttp.ClientResponse:
         rank, peer = (self._prefill, self._decode) if stage is HandoffStage.PREFILL else (self._decode, self._prefill)
         own = {handoffs.STAGE_HEADER: stage.value, handoffs.ID_HEADER: self.id, handoffs.PEER_HEADER: peer.url}
@@ -107,7 +109,7 @@ class HandoffCall:
             handoffs.METHOD,
             URL(rank.url + self._path, encoded=True),
             headers=[*rank.headers, *own.items()],
-            data=SlicedBody(data) if isinstance(data, bytes) else data,
+            data=data,
             expect100=stage is HandoffStage.DECODE,
             allow_redirects=False,
             # The ranks have certificates for other host names.
@@ -118,7 +120,7 @@ class HandoffCall:
             raise HandoffRejected(f"the {stage.value} rank runs without the handoff")
         return response
 
-    async def _read_prefill(self, body: bytes) -> aiohttp.ClientResponse:
+    async def _read_prefill(self, body: Body) -> aiohttp.ClientResponse:
         response = await self.send(HandoffStage.PREFILL, body)
         if response.content_type == handoffs.CONTENT_TYPE:
             await response.read()
@@ -137,8 +139,8 @@ class HandoffCall:
         self._claim.set_result(None)
         body = await asyncio.shield(self._decode_body)
         yield self._handoffs
-        for part in slice_body(body):
-            yield part
+        for data in body.list_slices() if isinstance(body, SlicedBody) else [body]:
+            yield data
 
     async def _wait_beside_decode(self, step: asyncio.Future[Any]) -> None:
         """Wait for the step. Raise StageUnavailable if decode fails first, since no rank would fetch the blocks."""
