@@ -75,14 +75,18 @@ def build_slowest_light() -> bytes:
     return build_chat(b"[%s]" % b",".join(floats + integers), SLOW_FIELDS)
 
 
+def build_tiny_chunks() -> bytes:
+    return b"".join(b"1\r\n%c\r\n" % byte for byte in build_chat(b'"%s"' % (b"a" * 500_000))) + b"0\r\n\r\n"
+
+
 CASES = {
     "an agent's conversation of 5,000 messages": BodyCase(partial(build_body, 6_700_000)),
     "30 MB of images": BodyCase(build_images),
     "a million token IDs": BodyCase(partial(build_list, b"151643", 1_000_000)),
-    "empty objects, not counted": BodyCase(
+    "small, with only empty objects": BodyCase(
         partial(build_list, b"{}", (ALWAYS_LIGHT_BYTES - SPARE) // 3, SLOW_FIELDS)
     ),
-    "floats and long integers, still in the event loop": BodyCase(build_slowest_light),
+    "the slowest that the event loop parses": BodyCase(build_slowest_light),
     "the most empty objects": BodyCase(partial(build_list, b"{}", MOST_VALUES // 2)),
     "the most field names": BodyCase(build_names),
     "the most floats, encoded again": BodyCase(partial(build_list, SLOW_FLOAT, MOST_VALUES, SLOW_FIELDS)),
@@ -91,6 +95,7 @@ CASES = {
     "text with emoji, encoded again": BodyCase(partial(build_text, "word 😀".encode(), SLOW_FIELDS)),
     "JSON within a string": BodyCase(partial(build_text, rb"{\"a\":[]},")),
     "text, compressed": BodyCase(lambda: gzip.compress(build_text(b"word ")), headers={"Content-Encoding": "gzip"}),
+    "chunks of one byte": BodyCase(build_tiny_chunks, headers={"Transfer-Encoding": "chunked"}),
     "too many empty objects": BodyCase(partial(build_list, b"{}", FULL_BYTES // 3), status=413),
 }
 

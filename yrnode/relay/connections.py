@@ -150,6 +150,9 @@ class ClientConnection(web.RequestHandler):
             earlier_body_bytes = 0
         elif is_head:
             self._extend_head(len(data))
+        elif not data:
+            # aiohttp resumes its parser in this way, after each chunk of a body.
+            return
         body_bytes = self._last_body.total_bytes - earlier_body_bytes
         if queued or not (is_head or body_bytes):
             self._hold_surplus(len(data))

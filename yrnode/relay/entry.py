@@ -151,6 +151,9 @@ class RelayEntry:
                 # A body that has arrived at once needs no copy.
                 return data
             body.write(data)
+            if request.content_length is None:
+                # One read may have brought thousands of tiny chunks, of which aiohttp has now parsed the next part.
+                await asyncio.sleep(0)
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
 
     async def _decode_body(self, body: bytes, encoding: str, sizes: list[int]) -> bytes:
