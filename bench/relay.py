@@ -103,9 +103,9 @@ def run_program(argv: Sequence[str]) -> Iterator[psutil.Process]:
 
 
 def read_use(process: psutil.Process) -> tuple[float, float]:
-    """CPU seconds, and proportional memory in MB."""
+    """CPU seconds, also of ended children, and proportional memory in MB."""
     tree = process, *process.children(recursive=True)
-    return sum(sum(p.cpu_times()[:2]) for p in tree), sum(p.memory_full_info().pss for p in tree) / 1e6
+    return sum(sum(p.cpu_times()[:4]) for p in tree), sum(p.memory_full_info().pss for p in tree) / 1e6
 
 
 async def measure(streams: Streams, name: str, port: int, process: psutil.Process, count: int) -> Cost:
