@@ -70,9 +70,9 @@ def build_images() -> bytes:
 
 
 def build_slowest_light() -> bytes:
-    floats = [SLOW_FLOAT] * (MAX_LIGHT_VALUES - 2 * SPARE)
-    integers = [b"9" * 4000] * ((MAX_LIGHT_BYTES - len(b",".join(floats))) // 4001 - 1)
-    return build_chat(b"[%s]" % b",".join(floats + integers), SLOW_FIELDS)
+    objects = [b'{"text":""}'] * (MAX_LIGHT_VALUES // 3 - 2 * SPARE)
+    integers = [b"9" * 4000] * ((MAX_LIGHT_BYTES - len(b",".join(objects))) // 4001 - 1)
+    return build_chat(b"[%s]" % b",".join(objects + integers))
 
 
 def build_tiny_chunks() -> bytes:
@@ -86,7 +86,10 @@ CASES = {
     "small, with only empty objects": BodyCase(
         partial(build_list, b"{}", (ALWAYS_LIGHT_BYTES - SPARE) // 3, SLOW_FIELDS)
     ),
-    "the slowest that the event loop parses": BodyCase(build_slowest_light),
+    "small, with floats, encoded again": BodyCase(
+        partial(build_list, SLOW_FLOAT, (ALWAYS_LIGHT_BYTES - SPARE) // 7, SLOW_FIELDS)
+    ),
+    "the largest that the event loop parses": BodyCase(build_slowest_light),
     "the most empty objects": BodyCase(partial(build_list, b"{}", MOST_VALUES // 2)),
     "the most field names": BodyCase(build_names),
     "the most floats, encoded again": BodyCase(partial(build_list, SLOW_FLOAT, MOST_VALUES, SLOW_FIELDS)),

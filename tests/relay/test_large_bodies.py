@@ -21,7 +21,13 @@ from tests.support.waiting import scale, until
 from yrnode.injected.middleware import marks
 from yrnode.relay import body_analysis, child_process, json_body
 from yrnode.relay.access import Access
-from yrnode.relay.body_analysis import MAX_LIGHT_BYTES, MAX_LIGHT_VALUES, BodyAnalyzer, analyze_body
+from yrnode.relay.body_analysis import (
+    ALWAYS_LIGHT_BYTES,
+    MAX_LIGHT_BYTES,
+    MAX_LIGHT_VALUES,
+    BodyAnalyzer,
+    analyze_body,
+)
 from yrnode.relay.child_process import run_in_child
 from yrnode.relay.errors import RelayError
 from yrnode.relay.json_body import MAX_VALUES, parse_body
@@ -105,13 +111,16 @@ def test_a_form_has_no_values(monkeypatch):
     ("body", "is_in_child"),
     [
         pytest.param(build_body(200_000), False, id="an agent, 200 kB"),
-        pytest.param(build_body(1_000_000), False, id="an agent, 1 MB"),
-        pytest.param(b" " * (MAX_LIGHT_BYTES + 1), True, id="many bytes"),
-        pytest.param(b"[1e-300]," * MAX_LIGHT_VALUES, True, id="many values"),
+        pytest.param(build_body(2_000_000), False, id="an agent, 2 MB"),
+        pytest.param(b"{}" + b" " * MAX_LIGHT_BYTES, True, id="many bytes"),
+        pytest.param(b'{"a":[%s0]}' % (b"0.1," * MAX_LIGHT_VALUES), True, id="many values"),
+        pytest.param(rb'{"a":"\ud800","vllm_xargs":{}}', False, id="slow, but small"),
+        pytest.param(rb'{"a":"\ud800"}' + b" " * ALWAYS_LIGHT_BYTES, True, id="the slow parser"),
+        pytest.param(b'{"a":1,"vllm_xargs":{}}' + b" " * ALWAYS_LIGHT_BYTES, True, id="the slow encoder"),
     ],
 )
 async def test_only_a_light_body_is_analyzed_in_the_event_loop(monkeypatch, body, is_in_child):
-    monkeypatch.setattr(body_analysis, "analyze_body", lambda *_, **__: os.getpid())
+    monkeypatch.setattr(body_analysis, "BodyAnalysis", lambda **_: os.getpid())
     pid = await BodyAnalyzer(create_settings("", "")).analyze(REQUEST, body, Access())
     assert (pid != os.getpid()) is is_in_child
 

@@ -21,15 +21,16 @@ from yrnode.relay.cache_salt import choose_salt, insert_salt
 from yrnode.relay.child_process import run_in_child
 from yrnode.relay.demand import Demand, read_demand, read_max_tokens
 from yrnode.relay.errors import RelayError
-from yrnode.relay.json_body import encode_body, estimate_values, parse_body
+from yrnode.relay.json_body import SlowBodyError, encode_body, estimate_values, parse_body
 from yrnode.relay.protocol.messages import RelaySettings
 from yrnode.relay.protocol.paths import is_inference
 from yrnode.relay.request_trace import is_test_request
 
 ALWAYS_LIGHT_BYTES = 1 << 18
-MAX_LIGHT_BYTES = 1 << 20
-MAX_LIGHT_VALUES = 40_000
-"""Within these limits, the slowest known body takes about 0.15 s: it has floats that must be encoded again."""
+"""Up to this size, the slowest known body takes about 0.1 s: it has floats that must be encoded again."""
+MAX_LIGHT_BYTES = 4 << 20
+MAX_LIGHT_VALUES = 100_000
+"""Within both limits, a body takes about as long, or raises SlowBodyError."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +63,11 @@ class BodyAnalyzer:
 
     async def analyze(self, request: web.Request, body: bytes, access: Access) -> BodyAnalysis:
         """Return the analysis, or raise RelayError."""
-        if _is_light(body):
+        if len(body) <= ALWAYS_LIGHT_BYTES:
             return self._analyze(request, body, access)
+        if len(body) <= MAX_LIGHT_BYTES and estimate_values(body) <= MAX_LIGHT_VALUES:
+            with contextlib.suppress(SlowBodyError):
+                return self._analyze(request, body, access, may_be_slow=False)
         # Parsed values take several times the memory of their text, and are outside of `max_bytes`.
         async with self._turn:
             try:
@@ -72,17 +76,17 @@ class BodyAnalyzer:
                 raise RelayError(503, "too_many_bytes", f"the relay cannot parse a large request now: {e}") from None
 
 
-def _is_light(body: bytes) -> bool:
-    if len(body) <= ALWAYS_LIGHT_BYTES:
-        return True
-    return len(body) <= MAX_LIGHT_BYTES and estimate_values(body) <= MAX_LIGHT_VALUES
-
-
 def analyze_body(
-    request: web.Request, body: bytes, access: Access, *, sends_tickets: bool, has_router: bool = True
+    request: web.Request,
+    body: bytes,
+    access: Access,
+    *,
+    sends_tickets: bool,
+    has_router: bool = True,
+    may_be_slow: bool = True,
 ) -> BodyAnalysis:
-    """Return the analysis, or raise RelayError. This has no side effects."""
-    fields = _parse_fields(request, body)
+    """Return the analysis, or raise RelayError or SlowBodyError. This has no side effects."""
+    fields = _parse_fields(request, body, may_be_slow=may_be_slow)
     if marks.has_ticket(fields):
         raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
     api = marks.find_api(request.path)
@@ -93,7 +97,7 @@ def analyze_body(
     may_repeat = infers and not (is_background or is_test_request(request))
     is_stream = fields.get("stream") is True
     asks_for_usage_field = has_router and not is_stream
-    prepared = _PreparedBody(body, fields)
+    prepared = _PreparedBody(body, fields, may_be_slow=may_be_slow)
     if salt and fields and infers and demand.may_reach_engine:
         prepared.add_salt(salt)
     if sends_tickets and may_repeat and api:
@@ -119,7 +123,8 @@ def analyze_body(
 class _PreparedBody:
     """The body for the ranks. It keeps the client's bytes where it can, because encoding is slow."""
 
-    def __init__(self, body: bytes, fields: dict[str, Any]) -> None:
+    def __init__(self, body: bytes, fields: dict[str, Any], *, may_be_slow: bool) -> None:
+        self._may_be_slow = may_be_slow
         self._original = body
         self._body = body
         self._fields = fields
@@ -131,7 +136,7 @@ class _PreparedBody:
         body = insert_salt(self._body, self._fields, salt)
         self._fields = self._fields | {cache_salts.FIELD: salt}
         try:
-            self._body = body or encode_body(self._fields)
+            self._body = body or self._encode(self._fields)
         except RecursionError:
             raise RelayError(400, "invalid_json", "the request body is nested too deeply") from None
 
@@ -143,12 +148,17 @@ class _PreparedBody:
             return
         body = self._body.strip()
         if marks.ARGUMENTS in self._fields or not (body.startswith(b"{") and body.endswith(b"}")):
-            body = encode_body(others)
-        own_arguments = encode_body(arguments)[1:-1] + b"," if arguments else b""
+            body = self._encode(others)
+        own_arguments = self._encode(arguments)[1:-1] + b"," if arguments else b""
         if asks_for_usage_field:
             own_arguments += b'"%s":1,' % marks.USAGE_FIELD.encode()
         self._body = body
         self.open_arguments = b',"%s":{%s' % (marks.ARGUMENTS.encode(), own_arguments)
+
+    def _encode(self, fields: dict[str, Any]) -> bytes:
+        if not self._may_be_slow:
+            raise SlowBodyError
+        return encode_body(fields)
 
     def find_change(self) -> tuple[int, bytes]:
         """Return how many of the client's bytes are kept, and the bytes that follow them."""
@@ -160,10 +170,10 @@ class _PreparedBody:
         return kept, b"".join((memoryview(self._body)[kept:end], self.open_arguments))
 
 
-def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
+def _parse_fields(request: web.Request, body: bytes, *, may_be_slow: bool) -> dict[str, Any]:
     """Return the fields of a JSON object, and none for any other body. Raises RelayError if JSON is required."""
     try:
-        fields = parse_body(body)
+        fields = parse_body(body, may_be_slow=may_be_slow)
     except json.JSONDecodeError as e:
         problem = f"is not valid JSON: {e}"
     except UnicodeDecodeError:

@@ -19,16 +19,22 @@ _CONTAINER = re.compile(rb"\s*[\[{]")
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 
-def parse_body(body: bytes) -> object:
+class SlowBodyError(Exception):
+    """The body needs Python's own parser or encoder, which take up to 0.4 s for a megabyte."""
+
+
+def parse_body(body: bytes, *, may_be_slow: bool = True) -> object:
     """Parse a request body as vLLM does: return or raise what `json.loads` would, in less time.
 
-    Raises RelayError if it has too many values.
+    Raises RelayError if it has too many values. Without `may_be_slow`, it may raise SlowBodyError.
     """
     if len(body) > MAX_VALUES and _has_too_many_values(body):
         raise RelayError(413, "too_many_values", f"the request has more than {MAX_VALUES} JSON values")
     try:
         return from_json(body, allow_inf_nan=True, cache_strings="all")
     except ValueError:
+        if not may_be_slow:
+            raise SlowBodyError from None
         # Only `json.loads` accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
         return json.loads(body)
 
