@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import resource
 import select
 import socket
 import ssl
@@ -55,6 +56,8 @@ class Acceptor:
         self._loop = asyncio.get_running_loop()
         self._handshakes: dict[asyncio.Task[None], None] = {}
         """The connections that are being set up, oldest first."""
+        # The limits for connections leave only this share of the descriptors.
+        self._max_handshakes = min(MAX_HANDSHAKES, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 25)
         self._pause: asyncio.TimerHandle | None = None
 
     @property
@@ -104,7 +107,7 @@ class Acceptor:
         self._accept(has_given_way=True)
 
     def _begin_handshake(self, connection: socket.socket) -> None:
-        if len(self._handshakes) >= MAX_HANDSHAKES:
+        if len(self._handshakes) >= self._max_handshakes:
             oldest = next(iter(self._handshakes))
             del self._handshakes[oldest]
             oldest.cancel()

@@ -43,6 +43,8 @@ else:
 CLIENT_TIMEOUT_S = 60
 """How long the relay waits for a client that stops sending its body or reading its response."""
 MAX_TEST_BYTES = 4096
+SHUTDOWN_TIMEOUT_S = 1.0
+"""How long a process waits at its end for the requests that have exceeded its drain timeout."""
 
 
 class RelayEntry:
@@ -68,7 +70,8 @@ class RelayEntry:
         # An application's own runner cannot create another protocol.
         application = web.AppRunner(app)
         await application.setup()
-        runner = web.ServerRunner(LimitedServer(cast("web.Server", application.server), self._connections))
+        server = LimitedServer(cast("web.Server", application.server), self._connections)
+        runner = web.ServerRunner(server, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
         await runner.setup()
         return runner
 
