@@ -76,6 +76,11 @@ async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
         node.wait_ready()
         assert str(package / "relay") in read_command_line(node.pids()["router"])
         await assert_streams_continue_and_a_deadly_request_is_refused(node, "router")
+        pid = node.pids()["router"]
+        monkeypatch.delenv("PYTHONPATH")
+        node.upgrade()
+        node.wait("reports", lambda: node.component("router")["checks"]["relay"]["run_count"] > 10)
+        assert (node.pids()["router"], node.find_events("process-replaced")) == (pid, [])
 
 
 def test_a_relay_and_ranks_that_have_outlived_the_last_upgrade_are_not_restarted():

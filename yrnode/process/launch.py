@@ -96,7 +96,7 @@ def launch_instance(
             uid, gid = (spec.account.uid, spec.account.gid) if spec.account else (os.geteuid(), os.getegid())
             if file.st_uid != uid:
                 os.fchown(log.fileno(), uid, gid)
-            _prepare_files(spec)
+            _prepare_files(spec, instance)
             process = hand_over(replace(spec, argv=tuple(argv)), record, log.fileno()) if hand_over else None
             process = process or _execute(spec, argv, record, stdin, log)
     except (OSError, ValueError) as e:
@@ -140,9 +140,11 @@ def build_environment(spec: ComponentSpec, record: InstanceRecord) -> dict[str, 
     return marks | variables | marks
 
 
-def _prepare_files(spec: ComponentSpec) -> None:
+def _prepare_files(spec: ComponentSpec, instance: str) -> None:
     directories.prepare_directories(spec)
     with use_rights_of(spec.account):
+        if spec.instances_dir is not None:
+            (spec.instances_dir / instance).mkdir()
         for path, text in spec.files.items():
             with open(create_file(path, 0o600), "w") as file:
                 file.write(text)

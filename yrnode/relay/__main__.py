@@ -7,6 +7,7 @@ JSON. If the daemon has started it, stdin may be the listening socket of an earl
 import asyncio
 import errno
 import gc
+import importlib
 import json
 import logging
 import multiprocessing
@@ -19,12 +20,16 @@ import sys
 import time
 import traceback
 import warnings
+from dataclasses import replace
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-# This directory is missing where it is the user's own or was named by PYTHONPATH.
-sys.path.append(str(Path(__file__).absolute().parents[2]))
+# This directory is missing where it is the user's own or was named by PYTHONPATH, and another may have a yrnode too.
+sys.path.insert(0, str(Path(__file__).absolute().parents[2]))
+importlib.import_module("yrnode")
+# Other packages in it must not hide those of the standard library.
+sys.path.append(sys.path.pop(0))
 
 from yrnode.relay.heap import keep_spare_memory
 from yrnode.relay.protocol.instances import list_instance_sockets
@@ -167,6 +172,12 @@ def main(settings: RelaySettings) -> int:
     return code
 
 
+def _read_settings() -> RelaySettings:
+    settings = RelaySettings(**json.loads(sys.argv[1]))
+    own = replace(settings, instance=os.environ.get("YRNODE_INSTANCE", "").rpartition("/")[2])
+    # Delete in 0.8.0: a daemon of 0.6.0 creates no directory for the instance, and looks into `run_dir`.
+    return own if own.socket_dir.is_dir() else settings
+
+
 if __name__ == "__main__":
-    own_instance = os.environ.get("YRNODE_INSTANCE", "").rpartition("/")[2]
-    sys.exit(main(RelaySettings(**json.loads(sys.argv[1]), instance=own_instance)))
+    sys.exit(main(_read_settings()))

@@ -139,7 +139,8 @@ class RelayServer:
         # A state that a later one has overtaken must not end the successor.
         if active is not None and (self._active is None or active["sent_at"] >= self._active["sent_at"]):
             self._active = active
-            is_replaced = self._acceptor.has_started and active["instance"] != self._context.settings.instance
+            own = self._context.settings.instance
+            is_replaced = self._acceptor.has_started and own not in ("", active["instance"])
             if is_replaced and self._replaced_at == math.inf:
                 self._replaced_at = time.monotonic()
                 self._drain_s = active["drain_s"]

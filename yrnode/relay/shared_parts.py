@@ -29,7 +29,6 @@ class SharedParts:
         self.heartbeats = allocate_words(settings.processes)
         """Each process raises its own while it finishes its requests."""
         self.listener = SharedListener(settings)
-        settings.socket_dir.mkdir(exist_ok=True)
         self.progress_socket = _bind(settings.progress_socket)
         self.control_sockets = [_bind(path) for path in settings.list_sockets()]
 

@@ -78,7 +78,7 @@ class RelayHealthCheck(Check):
             others = await asyncio.to_thread(_list_sockets, Path(self.params["instances_dir"]))
         except OSError as e:
             return classify_request_error(e, f"its sockets cannot be listed: {describe_request_error(e)}")
-        # Delete in 0.8.0: a relay of 0.6.0 has no directory of its own.
+        # Delete in 0.8.0: a relay that 0.6.0 has started has no directory of its own.
         sockets = others.pop(subject.instance, None) or others.pop("", None)
         if sockets is None:
             return fail("its processes have no sockets")
