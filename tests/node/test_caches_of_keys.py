@@ -91,7 +91,7 @@ async def test_named_keys_and_the_single_key_share_nothing_in_prefill(kind):
 
 async def test_a_resumed_stream_stays_in_the_cache_of_its_key():
     changes = {f"groups.{name}.args.api-key": KEYS[0] for name in ("blue", "green")}
-    with running(two_replicas(kind="relay").changed(changes)) as node:
+    with running(two_replicas(kind="relay").changed(changes | QUIET)) as node:
         key = add_key(node, "a")["key"]
         run_command(node, "stop", "green")
         pid = node.pids()["rank/blue/0"]

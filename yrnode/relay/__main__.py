@@ -7,7 +7,6 @@ JSON. If the daemon has started it, stdin may be the listening socket of an earl
 import asyncio
 import errno
 import gc
-import importlib
 import json
 import logging
 import multiprocessing
@@ -27,7 +26,8 @@ from pathlib import Path
 
 # This directory is missing where it is the user's own or was named by PYTHONPATH, and another may have a yrnode too.
 sys.path.insert(0, str(Path(__file__).absolute().parents[2]))
-importlib.import_module("yrnode")
+import yrnode  # noqa: F401
+
 # Other packages in it must not hide those of the standard library.
 sys.path.append(sys.path.pop(0))
 
