@@ -424,9 +424,9 @@ def test_a_group_whose_record_was_lost_with_its_fenced_node_is_not_starting() ->
     two.remove_node("c")
     state.absent_nodes = {"c": NodeAbsence(0.5)}
     state.cluster = replace(state.cluster, records={"blue": state.cluster.records["blue"]})
-    assert evaluate_group("green", two.create_snapshot(), (), None).condition is Condition.STARTING
+    assert evaluate_group("green", two.create_snapshot(), (), (), None).condition is Condition.STARTING
     state.cluster = replace(state.cluster, fences={"c": Fence("root")})
-    assert evaluate_group("green", two.create_snapshot(), (), None).condition is Condition.UNREACHABLE
+    assert evaluate_group("green", two.create_snapshot(), (), (), None).condition is Condition.UNREACHABLE
 
 
 def test_the_limits_of_the_file_reach_the_decisions() -> None:
