@@ -50,7 +50,7 @@ function morph(old, fresh) {
 const LEVELS = {
   good: ["ready", "ok", "running", "in", "up", "recovered", "check-passed", "node-ready", "backend-added", "drained",
     "etcd-available", "etcd-writes-accepted", "protocol-mismatch-resolved", "api-listening", "incident-closed"],
-  warn: ["recovering", "group-recovering",
+  warn: ["recovering", "group-recovering", "successor-failed", "process-replaced",
     "unhealthy", "leaving", "restarting", "check-failed", "starting-slowly", "group-restarting", "node-not-ready",
     "events-skipped", "deregistration-failed", "action-failed", "state-file-problem", "drain-timeout",
     "protocol-mismatch", "api-port-in-use", "request-rejected", "incident-opened", "revision-rejected", "revision-returned"],

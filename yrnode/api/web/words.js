@@ -47,6 +47,7 @@ const ZH = {
   "ok": "通过", "fail": "失败",
   // events of components
   "backing-off": "回退后重新启动", "adopted": "已接管", "starting-slowly": "启动缓慢", "check-passed": "检查恢复通过",
+  "successor-starting": "正在启动接替的实例", "successor-failed": "接替的实例启动失败", "process-replaced": "已替换一个进程",
   "system-detail": "系统详情",
   // events of groups
   "group-restarting": "整组重启中", "group-starting": "整组启动中", "group-failed": "整组失败",
