@@ -201,13 +201,22 @@ async def test_connections_without_a_key_displace_only_each_other(start, patch, 
     limited = await start(f"{patch}; connections.HEAD_TIMEOUT_S = 3600")
     stream, idle = await limited.open_stream(), await limited.connect()
     await idle.exchange()
-    oldest = await limited.connect()
+    # The limit for bytes closes only connections that hold some.
+    oldest = await limited.connect(data if "anonymous_bytes" in patch else b"")
     for _ in range(200):
         await limited.connect(data)
     await until(lambda: oldest.is_closed)
     await limited.assert_serves_routine_requests()
     assert (await limited.request())[0] == (await idle.exchange())[0] == 200
     await assert_flows(stream)
+
+
+async def test_large_heads_do_not_displace_a_new_connection(start):
+    limited = await start("limit_connections(anonymous_bytes=10**6); connections.HEAD_TIMEOUT_S = 3600")
+    new = await limited.connect()
+    large = [await limited.connect(build_head(*build_padding(60_000))) for _ in range(100)]
+    await until(lambda: sum(client.is_closed for client in large) >= 80)
+    assert (await new.exchange())[0] == 200
 
 
 async def test_the_limit_closes_an_idle_connection_before_it_refuses_a_request(start):

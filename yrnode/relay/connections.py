@@ -60,6 +60,8 @@ class ConnectionTable:
         self._anonymous: OrderedDict[ClientConnection, int] = OrderedDict()
         """The bytes that each anonymous connection holds. The one that has been silent for longest is first."""
         self._anonymous_bytes = 0
+        self._large: OrderedDict[ClientConnection, None] = OrderedDict()
+        """Those of them that hold more than an equal share of the bytes, in the same order."""
         self._idle: OrderedDict[ClientConnection, None] = OrderedDict()
         """The admitted connections between two requests, in the same order."""
         self._busy: set[ClientConnection] = set()
@@ -69,13 +71,18 @@ class ConnectionTable:
         if connection in self._idle:
             self._idle.move_to_end(connection)
         elif connection not in self._busy and connection.connected:
-            self._anonymous_bytes += connection.held_bytes - self._anonymous.pop(connection, 0)
+            self.remove(connection)
+            self._anonymous_bytes += connection.held_bytes
             self._anonymous[connection] = connection.held_bytes
+            if connection.held_bytes * self._limits.anonymous > self._limits.anonymous_bytes:
+                self._large[connection] = None
             self._limit_anonymous()
 
     def _limit_anonymous(self) -> None:
         while len(self._anonymous) > self._limits.anonymous or self._anonymous_bytes > self._limits.anonymous_bytes:
-            oldest = next(iter(self._anonymous))
+            # A new connection holds nothing, so closing it for the bytes of others would only lock its client out.
+            is_crowded = len(self._anonymous) > self._limits.anonymous
+            oldest = next(iter(self._anonymous if is_crowded else self._large))
             self.remove(oldest)
             # An orderly close would wait for the client.
             if oldest.transport is not None:
@@ -100,6 +107,7 @@ class ConnectionTable:
 
     def remove(self, connection: ClientConnection) -> None:
         self._anonymous_bytes -= self._anonymous.pop(connection, 0)
+        self._large.pop(connection, None)
         self._idle.pop(connection, None)
 
 
