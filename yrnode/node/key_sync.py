@@ -64,7 +64,7 @@ class KeySync:
     def merge(self, keys: Mapping[str, NamedKey]) -> None:
         """Add these keys and revocations. The relay, the disk and etcd get them in the background."""
         self.node_state.named_keys = self.known.merge(keys)
-        for wake in self._wakes.values():
+        for wake in (*self._wakes.values(), self.node_state.relay_wake):
             wake.set()
 
     def describe_relay(self) -> str:

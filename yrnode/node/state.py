@@ -45,6 +45,8 @@ class NodeState(NodeView):
     rejected_writes: RejectedWrites = field(default_factory=RejectedWrites)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     """Set to request a reconcile, after a change that a decision may depend on."""
+    relay_wake: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when the relay should get a new state before the next turn of its check."""
     recorded_groups: tuple[str, ...] = ()
     """See `NodeTraffic`."""
     clock_changes: int = 0

@@ -37,6 +37,7 @@ from yrnode.relay.protocol.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
 from yrnode.util.failure_counts import DROPS
+from yrnode.util.timing import wait_for_event
 
 MAX_PUBLISHED = 16
 OVERLOAD = Cause(
@@ -79,6 +80,10 @@ class RelayLink:
             "access": rules,
             "access_log": build_log_settings(self.get_cluster(), snapshot),
         }
+
+    async def wait_for_change(self, timeout_s: float) -> None:
+        await wait_for_event(self.state.relay_wake, timeout_s)
+        self.state.relay_wake.clear()
 
     def _build_key_update(self) -> RelayRoutes:
         """Return the named keys only while a process reports others, because there may be thousands."""

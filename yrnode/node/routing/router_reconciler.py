@@ -120,6 +120,7 @@ class RouterReconciler:
         self._access = access
         self._events = events
         self._last_inputs: object = None
+        self._relay_inputs: object = None
         self._desired: dict[str, DesiredBackend] = {}
         self._removal_reasons: dict[str, str] = {}
         self._wake = asyncio.Event()
@@ -137,6 +138,11 @@ class RouterReconciler:
         desired = evaluate_backends(self._access.backends, snapshot) | former
         router = snapshot.components.get(ROUTER)
         self._node_state.relay_backends = select_relay_backends(self._access.backends, desired, snapshot)
+        # These tell the relay where requests may go, and why others have failed.
+        relay_inputs = self._node_state.relay_backends, snapshot.cluster.records, snapshot.router
+        if relay_inputs != self._relay_inputs:
+            self._relay_inputs = relay_inputs
+            self._node_state.relay_wake.set()
         inputs = (desired, snapshot.delivered_backends, router and (router.instance, router.state))
         if inputs != self._last_inputs:
             self._last_inputs = inputs

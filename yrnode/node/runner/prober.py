@@ -18,7 +18,7 @@ from yrnode.programs import health_checks
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.cpu_starvation import CpuStarvationGuard
 from yrnode.util.failure_counts import FAILURES
-from yrnode.util.scheduling import wait_turn
+from yrnode.util.timing import wait_for_event
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -45,6 +45,8 @@ class Prober:
 
     def __post_init__(self) -> None:
         self._closed = False
+        self._first_pass = asyncio.Event()
+        """Set and replaced when a check first passes, so that the gates that depend on it run at once."""
         self._running: dict[str, tuple[CheckSpec, asyncio.Task[None]]] = {}
         self._checks: tuple[CheckSpec, ...] = ()
         self.update_checks(self.instance.spec.checks)
@@ -65,6 +67,7 @@ class Prober:
         guard = CpuStarvationGuard(check)
         task = f"run the check {spec.name} of {self.instance.spec.name}"
         answers = f"get a valid response to the check {spec.name} of {self.instance.spec.name}"
+        passed = False
         try:
             while not self._closed:
                 if self._may_run(spec):
@@ -76,17 +79,27 @@ class Prober:
                         FAILURES.add(task, result.detail)
                     else:
                         FAILURES.end(task)
-                passed = self.get_histories()[spec.name].passed
+                had_passed, passed = passed, self.get_histories()[spec.name].passed
+                if passed and not had_passed:
+                    self._first_pass.set()
+                    self._first_pass = asyncio.Event()
                 if passed and not spec.runs_when_ready:
                     return
-                # A gate delays the start, so it is repeated without waiting for the next common turn.
-                is_gate = spec.gate and not passed
-                await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self.offset_s))
+                await self._wait_until_due(check, is_gate=spec.gate and not passed)
         finally:
             FAILURES.forget(task)
             FAILURES.forget(answers)
             with contextlib.suppress(Exception):
                 await check.close()
+
+    async def _wait_until_due(self, check: Check, *, is_gate: bool) -> None:
+        """A gate delays the start, so it does not wait for the next common turn."""
+        if not is_gate:
+            await check.wait_until_due(self.offset_s)
+        elif self._may_run(check.spec):
+            await asyncio.sleep(check.spec.gate_period_s)
+        else:
+            await wait_for_event(self._first_pass, check.spec.gate_period_s)
 
     def _may_run(self, spec: CheckSpec) -> bool:
         """Whether the main process has started, and the checks that this one depends on have passed."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Protocol
 
 from yrnode.model.check_params import RelayParams
-from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
@@ -31,12 +31,15 @@ from yrnode.relay.protocol.messages import (
     RelayReport,
     suffices_to_serve,
 )
+from yrnode.util.scheduling import compute_delay
 from yrnode.util.timing import run_with_timeout
 
 SAMPLES_PER_TIMEOUT = 10
 """How often the progress counters are read while a report is missing."""
 MAX_OPEN_EXCHANGES = 16
 """An exchange continues beyond its probe, so that the late reports of a busy relay are still recorded."""
+MIN_PAUSE_S = 0.1
+"""Between two states, so that a storm of changes in a large cluster leaves the daemon time for its decisions."""
 _CONNECTING = threading.Semaphore(256)
 """Limits the threads that a dead mount can block."""
 
@@ -49,6 +52,8 @@ class RelayOwner(Protocol):
     def record_other_reports(
         self, reports: Mapping[str, Sequence[RelayReport]], prepared: Collection[str]
     ) -> None: ...
+
+    async def wait_for_change(self, timeout_s: float) -> None: ...
 
     def record_end(self, instance: str) -> None: ...
 
@@ -66,10 +71,12 @@ class RelayHealthCheck(Check):
         self._other_exchanges: set[asyncio.Task[None]] = set()
         self._has_others = True
         self._instance = ""
+        self._has_passed = False
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         owner: RelayOwner = self.context.shared[RelayOwner]
         self._instance = subject.instance
+        self._has_passed = False
         files = self.params["tls_files"]
         certificate = self.context.get_shared(RelayCertificate, *files)
         if files:
@@ -96,7 +103,20 @@ class RelayHealthCheck(Check):
         if busy := await self._wait_unless_busy(exchange, reports, sockets[0].with_name(PROGRESS_SOCKET)):
             owner.record_late_report()
             return ok(f"it is busy: {busy} of {len(reports)} processes report late, but transfer data")
+        self._has_passed = exchange.result().status is CheckStatus.OK
         return exchange.result()
+
+    async def wait_until_due(self, offset_s: float) -> None:
+        """Wait for the next turn, or for a change, because requests may be waiting for that.
+
+        After a failure, changes must not shorten the time until the threshold.
+        """
+        if not self._has_passed:
+            await super().wait_until_due(offset_s)
+            return
+        delay_s = compute_delay(time.monotonic(), self.spec.period_s, offset_s)
+        await asyncio.sleep(MIN_PAUSE_S)
+        await self.context.shared[RelayOwner].wait_for_change(delay_s - MIN_PAUSE_S)
 
     async def _wait_unless_busy(
         self, exchange: asyncio.Task[CheckResult], reports: Sequence[asyncio.Task[RelayReport]], progress_socket: Path

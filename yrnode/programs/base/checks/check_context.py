@@ -16,6 +16,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.loop_monitor import LoopMonitor
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
+from yrnode.util.scheduling import wait_turn
 from yrnode.util.threads import Lane
 
 T = TypeVar("T")
@@ -86,6 +87,10 @@ class Check(ABC):
                 f"event loop stalled for {stalled_s:.1f} s; result discarded: {result.detail}", no_verdict=1
             )
         return result
+
+    async def wait_until_due(self, offset_s: float) -> None:
+        """Wait between two probes. `offset_s`: see `scheduling`."""
+        await wait_turn(self.spec.period_s, offset_s)
 
     @abstractmethod
     async def probe(self, subject: CheckSubject) -> CheckResult: ...
