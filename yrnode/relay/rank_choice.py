@@ -9,6 +9,7 @@ the same order, and a rank that leaves or joins does not change the order of the
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -49,6 +50,10 @@ class Target:
     """The name of the rank's component, such as `rank/serve/0`."""
     max_load: int | None = field(default=None, compare=False)
     """The load at which the fair queue sends the rank no further request, or None if the queue does not apply."""
+
+    @property
+    def checksum(self) -> int:
+        return zlib.crc32(self.url.encode())
 
     def is_among(self, names: Collection[str]) -> bool:
         """Return whether the names include this rank or its group."""

@@ -17,6 +17,7 @@ from yrnode.relay.protocol.messages import (
 )
 from yrnode.relay.protocol.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.rank_pool import RankPool
 
 _COMPLETIONS = ("/v1/chat/completions", "/v1/completions")
 _VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/generate", "/inference/v1/generate")
@@ -48,10 +49,25 @@ class RouteTable:
     def has_several_models(self) -> bool:
         return len({names[0] for names in self.models.values()}) > 1
 
-    def list_ranks(self, groups: Iterable[str]) -> list[Target]:
-        """List the ranks of these groups, in the table's order."""
-        names = set(groups)
-        return [rank for rank in self.ranks if rank.group in names]
+    @cached_property
+    def groups_by_model(self) -> Mapping[str, list[str]]:
+        groups: dict[str, list[str]] = {}
+        for group, names in self.models.items():
+            for name in set(names):
+                groups.setdefault(name, []).append(group)
+        return groups
+
+    @cached_property
+    def _pools(self) -> dict[tuple[str, ...], RankPool]:
+        return {}
+
+    def get_pool(self, groups: Iterable[str]) -> RankPool:
+        """Return the ranks of these groups, in the table's order."""
+        key = tuple(groups)
+        if key not in self._pools:
+            names = set(key)
+            self._pools[key] = RankPool([rank for rank in self.ranks if rank.group in names])
+        return self._pools[key]
 
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
@@ -81,14 +97,12 @@ def _read_rank(backend: RelayBackend) -> Target:
 
 def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> list[str]:
     """Select the groups that serve the request's model, among those that the client may use."""
-    permitted = {group: names for group, names in table.models.items() if may_use(group)}
-    if demand.method != "POST" or demand.has_response_id_in_path or not permitted:
-        return list(permitted)
+    if demand.method != "POST" or demand.has_response_id_in_path:
+        return list(filter(may_use, table.models))
     # Without a name, it is always the first model, so that a retry cannot reach another one.
-    model = demand.model or next(iter(permitted.values()))[0]
-    is_listed = any(model in names for names in table.models.values())
-    wanted = model if is_listed else ANY_MODEL
-    return [group for group, names in permitted.items() if wanted in names]
+    model = demand.model or next((names[0] for group, names in table.models.items() if may_use(group)), "")
+    groups = table.groups_by_model.get(model) or table.groups_by_model.get(ANY_MODEL, [])
+    return list(filter(may_use, groups))
 
 
 def select_limited_model(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> str:

@@ -1,7 +1,8 @@
 """The loads of the ranks, summed over all processes of a relay.
 
 Each process writes only its own row, so there is no lock that a frozen process could hold. An entry names its rank,
-because the processes get a new list of ranks at different times. An entry without a load is used again.
+because the processes get a new list of ranks at different times. A row is a hash table, so that reading a few
+ranks does not take longer in a large cluster. An entry without a load is used again.
 """
 
 from __future__ import annotations
@@ -13,6 +14,9 @@ from yrnode.relay.rank_choice import Target
 
 ROW_ENTRIES = 4096
 """The most ranks at which one process can count requests at the same time."""
+_SLOTS = 4 * ROW_ENTRIES
+_MAX_PROBES = 64
+"""How far from its first slot the entry of a rank may be."""
 _WORD_BYTES = 8
 
 
@@ -39,33 +43,40 @@ class SharedLoads:
         return self._own.add(_identify_rank(rank), amount)
 
     def read(self, ranks: Iterable[Target]) -> dict[Target, int]:
-        totals: dict[int, int] = {}
-        for row in self._rows:
-            for rank_id, load in zip(row.rank_ids, row.loads, strict=True):
-                if not rank_id:
-                    break
-                totals[rank_id] = totals.get(rank_id, 0) + load
-        return {rank: totals.get(_identify_rank(rank), 0) for rank in ranks}
+        totals = {}
+        for rank in ranks:
+            rank_id = _identify_rank(rank)
+            totals[rank] = sum([row.read(rank_id) for row in self._rows])
+        return totals
 
 
 class _LoadRow:
     def __init__(self) -> None:
-        self.rank_ids = allocate_words(ROW_ENTRIES)
-        """The ID of each entry's rank. Entries that were never used come last, and have the ID 0."""
-        self.loads = allocate_words(ROW_ENTRIES)
+        self.rank_ids = allocate_words(_SLOTS + _MAX_PROBES)
+        """The ID of each entry's rank. An entry that was never used has the ID 0, and ends a search."""
+        self.loads = allocate_words(_SLOTS + _MAX_PROBES)
         self._positions: dict[int, int] = {}
-        self._free: list[int] = []
+
+    def read(self, rank_id: int) -> int:
+        first = position = rank_id % _SLOTS
+        while (found := self.rank_ids[position]) and position < first + _MAX_PROBES:
+            if found == rank_id and (load := self.loads[position]):
+                return int(load)
+            position += 1
+        return 0
 
     def add(self, rank_id: int, amount: int) -> bool:
-        if rank_id not in self._positions:
-            if len(self._positions) == ROW_ENTRIES:
+        position = self._positions.get(rank_id)
+        if position is None:
+            first = rank_id % _SLOTS
+            position = next((at for at in range(first, first + _MAX_PROBES) if not self.loads[at]), None)
+            if position is None or len(self._positions) == ROW_ENTRIES:
                 return False
-            self._positions[rank_id] = self._free.pop() if self._free else len(self._positions)
-        position = self._positions[rank_id]
+            self._positions[rank_id] = position
         self.rank_ids[position] = rank_id
         self.loads[position] += amount
         if not self.loads[position]:
-            self._free.append(self._positions.pop(rank_id))
+            del self._positions[rank_id]
         return True
 
 
