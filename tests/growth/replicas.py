@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
 from tests.growth.clusters import GROUP, ME, NOW, PASSED, create_spec, make
 from yrnode.api.status import build_status
@@ -19,12 +21,14 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Backend, BackendStatus, Desired, Role, RouterStatus
 from yrnode.model.snapshot import ComponentView, Connection, NodeAbsence, ReplicaFailure
 from yrnode.node.decisions import decide_actions
+from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
 from yrnode.policy.ranks.collapses import update_collapses
 from yrnode.policy.routing import backends, ladder
 from yrnode.policy.routing.relay_state import build_relay_state
+from yrnode.telemetry.events import EventLog
 
 STAGES = ("healthy", "hung", "drained", "restarting", "lost")
 """Which state all replicas but this node's have. Only half of them lose their machines."""
@@ -127,3 +131,15 @@ def create_reconcile(state: NodeState) -> Callable[[], object]:
 
 def create_status(state: NodeState) -> Callable[[], object]:
     return lambda: build_status(state.create_snapshot(NOW), DaemonIdentity(ME, "growth", "1.0", 0.0), NOW, NOW)
+
+
+def create_tracking(state: NodeState, directory: Path) -> Callable[[], object]:
+    """The first reconcile that finds the incidents, and the next one."""
+
+    def track() -> object:
+        state.lost_machines = {}
+        tracker = IncidentTracker(state, EventLog(Path(tempfile.mkdtemp(dir=directory), "events.jsonl")))
+        tracker._last_seen.update(dict.fromkeys(state.cluster_nodes, NodeRegistration("i")))
+        return [tracker.update_incidents(state.create_snapshot(NOW)) for _ in range(2)], create_reconcile(state)()
+
+    return track

@@ -103,6 +103,13 @@ def test_the_work_of_a_relay_s_node_is_linear_in_the_replicas(stage: str, create
     assert steepest(points) < LINEAR
 
 
+@pytest.mark.parametrize("stage", ["restarting", "lost"])
+def test_following_the_incidents_of_many_replicas_is_linear(stage: str, tmp_path: Path) -> None:
+    states = {n: replicas.make_replicas(stage, n, Name) for n in (32, 64, 256, 512)}
+    assert steepest([(n, operations(replicas.create_tracking(states[n], tmp_path))) for n in states]) < LINEAR
+    assert len(states[32].lost_machines) == (16 if stage == "lost" else 0)
+
+
 @pytest.mark.parametrize(("stage", "serving"), list(zip(replicas.STAGES, (8, 1, 1, 1, 4), strict=True)))
 def test_each_cluster_of_replicas_has_the_expected_serving_groups(stage: str, serving: int) -> None:
     assert len(replicas.create_reconcile(replicas.make_replicas(stage, 16))()[-1]["groups"]) == serving

@@ -14,12 +14,15 @@ from yrnode.explain.incidents.parts import Condition, HeadlinePart
 from yrnode.explain.status.requests_in_flight import count_lost_requests
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupState, Phase
+from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Affected, Incident, IncidentSummary
 from yrnode.model.layout import ETCD_COMPONENT, KEEPALIVED, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.cluster.node_groups import get_node_groups
 from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.components.routers import find_node_stop
 
@@ -58,7 +61,10 @@ def find_new_losses(
     if not snapshot.etcd_available and len(snapshot.other_nodes) > 1:
         silent = NodeAbsence(snapshot.synced_at + LEASE_TTL_S, connection=Connection.NO_ANSWER)
         absences |= dict.fromkeys(snapshot.etcd_search.lost_members, silent)
+    by_culprit = {s.incident.culprits[0].culprit: s.incident for s in reversed(incidents)}
     for node, absence in absences.items():
+        if node in snapshot.lost_machines:
+            continue
         is_down = absence.connection in (Connection.NO_ANSWER, Connection.REFUSED)
         is_down = is_down and (node in last_seen or snapshot.now - absence.since >= LATE_S)
         registration = last_seen.get(node, NodeRegistration(""))
@@ -66,8 +72,8 @@ def find_new_losses(
             report = create_absence_report(node, absence, snapshot)
             # The machine may have outlived its daemon.
             began_at = snapshot.to_node_time(absence.unchanged_since) if absence.has_answered else report.at
-            known = (s.incident for s in incidents if s.incident.culprits[0].culprit == report.cause.culprit)
-            first = next(known, Incident(f"{node}/lost-{snapshot.cluster.store_version}", began_at, (report.cause,)))
+            own = Incident(f"{node}/lost-{snapshot.cluster.store_version}", began_at, (report.cause,))
+            first = by_culprit.get(report.cause.culprit, own)
             holds_address = registration.health.holds_router_address
             in_flight = count_lost_requests(roles, snapshot.to_monotonic(first.began_at), snapshot, holds_address)
             incident = Incident(first.name, first.began_at, (report.cause,), lost_node=node, in_flight=in_flight)
@@ -81,7 +87,7 @@ def _list_lost_roles(
 
     There are none after planned work, or if only the daemon may be gone.
     """
-    groups = [name for name, layout in snapshot.group_layouts.items() if layout.rank_count and node in layout.nodes]
+    groups = [name for name in get_node_groups(node, snapshot) if snapshot.group_layouts[name].rank_count]
     records = {name: snapshot.cluster.records[name].record for name in groups if name in snapshot.cluster.records}
     is_shut_down = any(
         r.cause.reason is Reason.SHUTDOWN and r.state is not GroupState.RUNNING for r in records.values()
@@ -109,10 +115,12 @@ def _is_starting(group: str, snapshot: Snapshot) -> bool:
 
 def _is_part(other: IncidentSummary, loss: IncidentSummary, snapshot: Snapshot) -> bool:
     """Whether the machine or one of its single components is the culprit, or a lost role has failed since."""
-    node = loss.incident.lost_node
     is_later = snapshot.to_monotonic(other.incident.began_at) >= snapshot.to_monotonic(loss.incident.began_at)
-    is_culprit = any(cause.node == node and "/" not in cause.component for cause in other.incident.culprits)
-    return is_culprit or (is_later and other.affected[0] in loss.affected)
+    return loss.incident.lost_node in _list_blamed_nodes(other) or (is_later and other.affected[0] in loss.affected)
+
+
+def _list_blamed_nodes(summary: IncidentSummary) -> list[str]:
+    return [cause.node for cause in summary.incident.culprits if "/" not in cause.component]
 
 
 def find_successor(node: str, snapshot: Snapshot) -> str:
@@ -158,25 +166,46 @@ def attribute_to_loss(part: HeadlinePart, role: Affected, snapshot: Snapshot) ->
 
     What a lost machine has interrupted is interrupted since its last sign of life, also while it starts again.
     """
-    for node, loss in snapshot.lost_machines.items() if part.condition not in _SETTLED else ():
-        is_here = role.node and role.node == find_successor(node, snapshot)
-        if (replace(role, node=node) if is_here else role) in loss.affected:
-            return replace(part, since=snapshot.to_monotonic(loss.incident.began_at), loss=loss.incident)
-    return part
+    loss = None if part.condition in _SETTLED else _index_lost_roles(snapshot).get(role)
+    return part if loss is None else replace(part, since=snapshot.to_monotonic(loss.began_at), loss=loss)
+
+
+@derive_once
+def _index_lost_roles(snapshot: Snapshot) -> dict[Affected, Incident]:
+    """Return the first loss of each role, also under the node that has the role now."""
+    found: dict[Affected, Incident] = {}
+    for node, loss in snapshot.lost_machines.items():
+        holder = find_successor(node, snapshot)
+        for role in loss.affected:
+            found.setdefault(role, loss.incident)
+            if role.node == node:
+                found.setdefault(replace(role, node=holder), loss.incident)
+    return found
 
 
 def merge_losses(incidents: Sequence[IncidentSummary], snapshot: Snapshot) -> list[IncidentSummary]:
     """Put the lost machines first, each in place of the incidents that it has caused."""
     merged = []
     taken = {loss.incident.name for loss in snapshot.lost_machines.values()}
+    remaining = dict(enumerate(incidents))
+    # An incident can be a part only of a loss with which it shares its name, a blamed node or its role.
+    positions = group_pairs(
+        (key, position)
+        for position, summary in remaining.items()
+        for key in (summary.incident.name, *_list_blamed_nodes(summary), *summary.affected[:1])
+    )
     for loss in snapshot.lost_machines.values():
         own = loss.incident
-        caused = (s for s in incidents if s.incident.name not in taken and _is_part(s, loss, snapshot))
-        parts = [*(summary for summary in incidents if summary.incident.name == own.name), *caused]
-        incidents = [summary for summary in incidents if summary not in parts]
+        found = {position for key in (own.name, own.lost_node, *loss.affected) for position in positions.get(key, ())}
+        near = {position: remaining[position] for position in sorted(found) if position in remaining}
+        same = [position for position, s in near.items() if s.incident.name == own.name]
+        caused = [
+            position for position, s in near.items() if s.incident.name not in taken and _is_part(s, loss, snapshot)
+        ]
+        parts = [remaining.pop(position) for position in (*same, *caused)]
         affected = dict.fromkeys(role for summary in (loss, *parts) for role in summary.affected)
         names = (name for summary in parts for name in (summary.incident.name, *summary.merged) if name != own.name)
         own = replace(own, typical_start_s=parts[0].incident.typical_start_s if parts else None)
         duration_s = snapshot.now - snapshot.to_monotonic(own.began_at)
         merged.append(IncidentSummary(own, tuple(affected), duration_s, tuple(names)))
-    return [*merged, *incidents]
+    return [*merged, *remaining.values()]

@@ -37,11 +37,13 @@ class Neighbour:
     kind: NeighbourKind
     subject: str = ""
 
-    def concerns(self, name: str) -> bool:
-        """Whether it is a start or restart of this group or component, which precedes each of its failures."""
+    @property
+    def target(self) -> str | None:
+        """The group or component that it starts or restarts, if any. That precedes each of its failures."""
         if self.kind is NeighbourKind.RESTART:
-            return self.subject == name
-        return self.subject in (f"{verb} {name}" for verb in ("start", "restart", "rollout"))
+            return self.subject
+        verb, _, target = self.subject.partition(" ")
+        return target if verb in ("start", "restart", "rollout") else None
 
 
 def is_needed_for_repetitions(target: str, kind: str) -> bool:

@@ -16,6 +16,8 @@ from yrnode.model.incident import Affected, Certainty, IncidentSummary
 
 NEIGHBOUR_S = 300.0
 """An event is a neighbour of an incident that begins within this time."""
+MAX_NEIGHBOURS = 64
+"""Only this many of the latest events count. So many mean a fault of the whole cluster, which shows no trigger."""
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,7 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
     starts = group_pairs(sorted((e.target, e.at) for e in events if e.type is EventType.GROUP_STARTING))
     drills = sorted(event.at for event in events if event.type is EventType.DRILL)
     reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and e.subject]
+    timeline = sorted(((at, each) for each, times in neighbours.items() for at in times), key=lambda pair: pair[0])
     occurrences = []
     ends = dict[Affected, float]()
     for name, event in history.find_last_events(events).items():
@@ -57,7 +60,8 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
         # The event of a drill follows its signal.
         if _find_last(drills, began_at + 1.0) > since:
             continue
-        near = (n for n, times in neighbours.items() if _find_last(times, began_at) > since)
+        end = bisect_right(timeline, began_at, key=lambda pair: pair[0])
+        near = {each for at, each in timeline[max(0, end - MAX_NEIGHBOURS) : end] if at > since}
         started_at = previous_end if target.node else _find_last(starts.get(target.name, ()), began_at)
         cause = summary.incident.culprits[0]
         signature = compute_signature(cause)
@@ -86,7 +90,7 @@ def _find_last(times: Sequence[float], until: float) -> float:
 
 
 def _follows_from(neighbour: Neighbour, summary: IncidentSummary) -> bool:
-    return any(neighbour.concerns(name) for affected in summary.affected for name in (affected.name, str(affected)))
+    return any(neighbour.target in (affected.name, str(affected)) for affected in summary.affected)
 
 
 def _find_place(summary: IncidentSummary) -> tuple[str, str]:

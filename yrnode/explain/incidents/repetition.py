@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 
 from yrnode.explain.incidents.neighbours import Neighbour, collect_neighbours
 from yrnode.explain.incidents.occurrences import NEIGHBOUR_S, Occurrence, list_occurrences
 from yrnode.model.event import Event
 from yrnode.model.incident import Affected
-from yrnode.model.layout import GroupLayout
 from yrnode.model.limits import DAY_S
 from yrnode.model.repetition import Pattern, PatternKind, Repetition
 from yrnode.model.snapshot import Snapshot
@@ -38,6 +38,16 @@ SAME_OCCASION_S = 60.0
 """Events of one kind that are closer than this count as one, such as the beginning and the end of an outage."""
 
 
+@dataclass(frozen=True)
+class _Pool:
+    """A group and its replicas, with the numbers of the places at which they can fail."""
+
+    names: frozenset[str]
+    ranks: int
+    devices: int
+    nodes: int
+
+
 def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, Repetition]:
     """Return what each incident has in common with earlier ones, oldest first.
 
@@ -46,6 +56,7 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
     neighbours = collect_neighbours(events)
     repetitions = {}
     earlier: dict[Affected, list[Occurrence]] = defaultdict(list)
+    pools: dict[str, _Pool] = {}
     for last in list_occurrences(events, neighbours):
         # A client that retries reaches any replica.
         names = snapshot.router_layout.get_pool(last.target.name)
@@ -56,11 +67,11 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
         compared = same if len(same) >= MIN_COUNT else recent[-MAX_COMPARED:]
         if len(compared) < MIN_COUNT:
             continue
-        layouts = [snapshot.group_layouts[name] for name in names if name in snapshot.group_layouts]
+        pool = pools[names[0]] = pools.get(names[0]) or _describe_pool(names, snapshot)
         patterns = [
-            *_compare_neighbours(compared, names, neighbours),
+            *_compare_neighbours(compared, pool.names, neighbours),
             *_compare_times(compared),
-            *_compare_places(compared, layouts),
+            *_compare_places(compared, pool),
             *([_create_fault_pattern(compared)] if compared is same else ()),
         ]
         if patterns:
@@ -70,6 +81,14 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
             found = Repetition(last.target.name, last.cause, incidents, first_at, last.began_at, tuple(patterns))
             repetitions[last.name] = found
     return repetitions
+
+
+def _describe_pool(names: Sequence[str], snapshot: Snapshot) -> _Pool:
+    layouts = [snapshot.group_layouts[name] for name in names if name in snapshot.group_layouts]
+    # A rank on several nodes has a component on each.
+    ranks = sum(max(layout.rank_count, len(layout.nodes)) for layout in layouts if layout.rank_count)
+    devices = sum(name.startswith("NPU") for one in layouts for own in one.resources.values() for name in own)
+    return _Pool(frozenset(names), ranks, devices, len({node for layout in layouts for node in layout.nodes}))
 
 
 def list_recent_repetitions(snapshot: Snapshot) -> list[Repetition]:
@@ -107,26 +126,22 @@ def _is_significant(count: int, total: int, share: float) -> bool:
     return count == total or sum(terms) <= MAX_CHANCE
 
 
-def _compare_places(compared: Sequence[Occurrence], layouts: Sequence[GroupLayout]) -> Iterator[Pattern]:
+def _compare_places(compared: Sequence[Occurrence], pool: _Pool) -> Iterator[Pattern]:
     """Yield the narrowest place that the incidents share, if any."""
     last = compared[-1]
     if last.target.node or not last.node:
         return
-    # A rank on several nodes has a component on each.
-    ranks = sum(max(layout.rank_count, len(layout.nodes)) for layout in layouts if layout.rank_count)
-    devices = sum(name.startswith("NPU") for one in layouts for names in one.resources.values() for name in names)
-    nodes = len({node for layout in layouts for node in layout.nodes})
     on_node = [o for o in compared if o.node == last.node]
     on_rank = [o for o in on_node if last.rank and o.rank == last.rank]
     on_device = [o for o in on_rank if last.device is not None and o.device == last.device]
     places = [
-        (PatternKind.RANK, last.rank, on_rank, ranks),
-        (PatternKind.NODE, last.node, on_node, nodes),
+        (PatternKind.RANK, last.rank, on_rank, pool.ranks),
+        (PatternKind.NODE, last.node, on_node, pool.nodes),
     ]
     # Without its number, the device is only known if the rank has no other one.
-    if last.device or devices <= ranks:
+    if last.device or pool.devices <= pool.ranks:
         name = f"NPU {last.device} of {last.rank}" if last.device else last.rank
-        places.insert(0, (PatternKind.DEVICE, name, on_device, max(devices, ranks)))
+        places.insert(0, (PatternKind.DEVICE, name, on_device, max(pool.devices, pool.ranks)))
     for kind, value, matching, alternatives in places:
         if _is_significant(len(matching), len(compared), 1 / max(alternatives, 1)):
             yield Pattern(kind, value, len(matching))
@@ -150,13 +165,14 @@ def _compare_times(compared: Sequence[Occurrence]) -> Iterator[Pattern]:
 
 
 def _compare_neighbours(
-    compared: Sequence[Occurrence], replicas: Sequence[str], neighbours: Mapping[Neighbour, Sequence[float]]
+    compared: Sequence[Occurrence], replicas: Collection[str], neighbours: Mapping[Neighbour, Sequence[float]]
 ) -> Iterator[Pattern]:
     last = compared[-1]
     since = compared[0].began_at - NEIGHBOUR_S
-    for neighbour in sorted(last.neighbours, key=lambda n: (n.kind.value, n.subject)):
+    others = (neighbour for neighbour in last.neighbours if neighbour.target not in replicas)
+    for neighbour in sorted(others, key=lambda n: (n.kind.value, n.subject)):
         count = sum(neighbour in o.neighbours for o in compared)
-        if count < MIN_COUNT or 2 * count <= len(compared) or any(map(neighbour.concerns, replicas)):
+        if count < MIN_COUNT or 2 * count <= len(compared):
             continue
         times = [at for at in neighbours[neighbour] if since <= at <= last.began_at]
         occasions = _count_occasions(times)

@@ -26,6 +26,9 @@ from yrnode.telemetry.events import EventLog
 
 MAX_KEPT_EVENTS = 1000
 """How many events are kept for the search for repetitions. An incident has about five."""
+MANY_INCIDENTS = 8
+SEARCH_PERIOD_S = 10.0
+"""While more than `MANY_INCIDENTS` are open, nearly every reconcile has an event, so the search has this period."""
 
 
 class IncidentTracker:
@@ -43,6 +46,8 @@ class IncidentTracker:
         """By incident: the monotonic times of the phases that are not those of a restart."""
         self._kept: deque[Event] = deque(maxlen=MAX_KEPT_EVENTS)
         self._last_seq = 0
+        self._is_search_due = True
+        self._searched_at = -math.inf
         self._last_seen: dict[str, NodeRegistration] = {}
         self._ended_losses: dict[str, tuple[str, float]] = {}
         """By node: the name of its last incident, which the witness may still publish, and its end."""
@@ -128,9 +133,11 @@ class IncidentTracker:
             e for e in self._events.list_events_after(self._last_seq) if is_needed_for_repetitions(e.target, e.type)
         ]
         self._kept.extend(new)
-        is_first = not self._last_seq
         self._last_seq = self._events.last_seq
-        if is_first or any(event.incident or event.type is EventType.SYSTEM_DETAIL for event in new):
+        self._is_search_due |= any(event.incident or event.type is EventType.SYSTEM_DETAIL for event in new)
+        is_postponed = len(self._open) > MANY_INCIDENTS and snapshot.now - self._searched_at < SEARCH_PERIOD_S
+        if self._is_search_due and not is_postponed:
+            self._is_search_due, self._searched_at = False, snapshot.now
             self._node_state.repetitions = find_repetitions(list(self._kept), snapshot)
 
     def _record_open(self, name: str, summary: IncidentSummary, snapshot: Snapshot) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, product
 
@@ -35,16 +35,19 @@ class _Subject:
     name: str
     group: str
     ranks: Sequence[str]
-    equals: Mapping[str, Sequence[str]]
-    unequals: Mapping[str, Sequence[str]]
-    """The replicas that differ on purpose."""
+    alike: Mapping[str, Sequence[str]]
+    """The subject and its equals, which all share this mapping. A copy for each would grow with their square."""
+    replicas: Mapping[str, Sequence[str]]
+    """The same, with the replicas that differ on purpose."""
 
     def list_comparisons(self) -> list[tuple[Collection[Flaw], Mapping[str, Sequence[str]]]]:
         """List the flaws, with the replicas that are their reference."""
-        if not self.unequals:
-            return [(list(Flaw), self.equals)]
+        equals = {name: ranks for name, ranks in self.alike.items() if name != self.name}
+        unequals = {name: ranks for name, ranks in self.replicas.items() if name not in self.alike}
+        if not unequals:
+            return [(list(Flaw), equals)]
         others = [flaw for flaw in Flaw if flaw is not Flaw.EMPTY]
-        return [([Flaw.EMPTY], {**self.equals, **self.unequals}), (others, self.equals)]
+        return [([Flaw.EMPTY], equals | unequals), (others, equals)]
 
 
 @dataclass
@@ -192,7 +195,7 @@ def list_recorded_groups(evidence: ReplicaEvidence) -> tuple[str, ...]:
     counts = Counter(attempt.group for attempt in attempts if attempt.rank)
     recorded = {group for group, count in counts.items() if count >= MIN_COMPARED_RECORDS}
     subjects = (each for each in _list_subjects(evidence) if each.name in recorded)
-    return tuple(each.name for each in subjects if not recorded.isdisjoint(each.equals))
+    return tuple(each.name for each in subjects if any(name != each.name and name in each.alike for name in recorded))
 
 
 def _list_ranks(record: RequestRecord) -> list[str]:
@@ -204,23 +207,23 @@ def _list_subjects(evidence: ReplicaEvidence) -> Iterator[_Subject]:
     settings = evidence.speed_settings
     for pool in evidence.snapshot.router_layout.pools:
         groups = {name: settings[name] for name in pool if name in settings}
-        texts = {name: sorted(ranks.values()) for name, ranks in groups.items()}
+        texts = {name: tuple(sorted(ranks.values())) for name, ranks in groups.items()}
         yield from _list_replicas({name: list(ranks) for name, ranks in groups.items()}, texts)
         for name, ranks in groups.items():
             yield from _list_replicas({rank: [rank] for rank in ranks}, ranks, name)
 
 
 def _list_replicas(
-    ranks: Mapping[str, Sequence[str]], settings: Mapping[str, object], group: str = ""
+    ranks: Mapping[str, Sequence[str]], settings: Mapping[str, Hashable], group: str = ""
 ) -> Iterator[_Subject]:
     """Yield each replica with those that it can be compared with.
 
     `ranks` and `settings`: those of each replica. Without `group`, the replicas are groups.
     """
+    by_settings = group_pairs((settings[name], (name, own)) for name, own in ranks.items())
+    alike = {key: dict(pairs) for key, pairs in by_settings.items()}
     for name in ranks if len(ranks) > 1 else ():
-        equals = {other: ranks[other] for other in ranks if other != name and settings[other] == settings[name]}
-        unequals = {other: ranks[other] for other in ranks if settings[other] != settings[name]}
-        yield _Subject(name, group or name, ranks[name], equals, unequals)
+        yield _Subject(name, group or name, ranks[name], alike[settings[name]], ranks)
 
 
 def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFinding]:

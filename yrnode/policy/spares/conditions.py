@@ -12,6 +12,7 @@ from yrnode.model.replacement import REPLACEMENTS, Replacement
 from yrnode.model.revision import get_number, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests, replacements, writes
+from yrnode.policy.cluster.node_groups import get_node_groups
 from yrnode.policy.revisions.current import choose_current, find_change_blocker, list_component_rollouts
 
 MAX_HISTORY = 200
@@ -20,8 +21,7 @@ MAX_HISTORY = 200
 
 def list_groups(node: str, snapshot: Snapshot) -> list[str]:
     """Return the serving groups that have ranks on the node."""
-    layouts = snapshot.group_layouts.items()
-    return [name for name, layout in layouts if not layout.is_cache and node in layout.node_set]
+    return [name for name in get_node_groups(node, snapshot) if not snapshot.group_layouts[name].is_cache]
 
 
 def list_components(node: str, snapshot: Snapshot) -> list[str]:
