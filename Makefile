@@ -236,6 +236,9 @@ arm-package: $(VENV)/.packages qemu
 ifeq ($(ONLY),idle)
 bench: $(VENV)/.dev etcd
 	@$(PY) -m bench.idle
+else ifeq ($(ONLY),scale)
+bench: $(VENV)/.dev etcd
+	@$(PY) -m bench.scale $(ARGS)
 else ifeq ($(ONLY),relay)
 # The cost of a chunk, beside vllm-router and the sample proxy.
 bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
