@@ -1,18 +1,20 @@
 """`make bench ONLY=scale`: what a reconcile costs the daemon of a relay's node, in a cluster of hundreds of nodes.
 
 The node n0 is real, with etcd, the relay and one replica. This program plays all other nodes: it writes copies of
-n0's values into etcd, and listens on the ports of their ranks. Each other replica has two nodes.
+n0's values into etcd, and passes the requests for their ranks on to n0's. Each other replica has two nodes.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import re
 import resource
 import sys
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeVar
 
 import psutil
@@ -35,6 +37,7 @@ MAX_RECONCILE_S = 0.05
 SETTLE_S = 5
 WINDOW_S = 20
 OWN_GROUP = "g0"
+READ_BYTES = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -93,6 +96,21 @@ class OtherNodes:
                 await self._store.put(keys.phase_report(group, node), codec.encode(report))
 
 
+async def play_rank(port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Pass a connection on to the real rank, unless it is only a probe of the port."""
+    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+        if first := await reader.read(READ_BYTES):
+            rank_reader, rank_writer = await asyncio.open_connection(get_address(0), port)
+            rank_writer.write(first)
+            await asyncio.gather(copy_bytes(reader, rank_writer), copy_bytes(rank_reader, writer))
+
+
+async def copy_bytes(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.closing(writer):
+        while data := await reader.read(READ_BYTES):
+            writer.write(data)
+
+
 def take_reading(node: RunningNode) -> Reading:
     assert node.process is not None
     metrics = node.get("/metrics")[1]
@@ -117,20 +135,22 @@ async def measure(node: RunningNode, stage: str, serving: int) -> bool:
     after = take_reading(node)
     reconcile_s = (after.reconcile_s - before.reconcile_s) / (after.reconciles - before.reconciles)
     share = (after.cpu_s - before.cpu_s) / (after.at - before.at)
-    print(f"| {stage} | {serving} | {1000 * reconcile_s:.0f} | {100 * share:.0f} |", flush=True)
+    state = node.status()["service"]["state"]
+    print(f"| {stage} | {state} | {serving} | {1000 * reconcile_s:.0f} | {100 * share:.0f} |", flush=True)
     return reconcile_s <= MAX_RECONCILE_S
 
 
 async def run(nodes: int) -> bool:
     first_port = free_everywhere(1, 6)
     addresses = [get_address(number) for number in range(1, nodes)]
-    ranks = await asyncio.start_server(lambda _, writer: writer.close(), addresses, first_port + 4)
+    ranks = await asyncio.start_server(partial(play_rank, first_port + 4), addresses, first_port + 4)
     with manage(RunningNode(build_file(nodes, first_port), "n0")) as node:
         node.wait("its replica", lambda: node.component(f"rank/{OWN_GROUP}/0").get("state") == "ready", 120)
         cluster = load_cluster(node.config)
         store = connect(cluster)
         others = OtherNodes(store, ClusterKeys(cluster.cluster), nodes)
-        print("| other replicas | ranks in the relay | ms for a reconcile | % of a core |\n|---|---|---|---|")
+        print("| other replicas | cluster | ranks in the relay | ms for a reconcile | % of a core |")
+        print("|---|---|---|---|---|")
         await asyncio.sleep(SETTLE_S)
         await others.publish(hangs=False)
         results = [await measure(node, "healthy", nodes)]

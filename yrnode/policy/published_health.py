@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
+from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupKind
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem, RankFault
@@ -44,6 +45,7 @@ PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
 PEERS_CHECK: CheckName = "peers"
 
 
+@derive_once
 def build_health(snapshot: Snapshot) -> NodeHealth:
     """Return the health that this node publishes.
 

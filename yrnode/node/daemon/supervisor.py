@@ -171,10 +171,12 @@ class Supervisor:
             self.good_starts.observe_starts(snapshot)
         with catch("incidents"):
             self.metrics.observe_restarts(self.incidents.update_incidents(snapshot), snapshot)
+        # With one snapshot, both share what is derived from it.
+        latest = self.node_state.create_snapshot(now)
         with catch("node health"):
-            self._publish_health(self.node_state.create_snapshot(now))
+            self._publish_health(latest)
         with catch("headline"):
-            self._record_headline(self.node_state.create_snapshot(now))
+            self._record_headline(latest)
         self.errors.update_failures(now)
         return any(completed)
 

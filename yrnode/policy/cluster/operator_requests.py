@@ -213,8 +213,10 @@ def find_draining_targets(
 
 def find_stop_cause(group: str, node: str, requests: Mapping[str, OperatorRequest]) -> Cause | None:
     """Return why the node's members of the group should not run, if an operator has stopped the group or the node."""
-    found = (requests.get(target) for target in (group, node))
-    return next((_create_cause(request) for request in found if request is not None and not request.should_run), None)
+    for target in (group, node):
+        if (request := requests.get(target)) is not None and not request.should_run:
+            return _create_cause(request)
+    return None
 
 
 def _create_cause(request: OperatorRequest) -> Cause:
