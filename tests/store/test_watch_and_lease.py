@@ -18,7 +18,7 @@ from yrnode.store import lease
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.operations import KeyEvent, KeyValue, Listing
-from yrnode.store.watch import compute_fingerprint
+from yrnode.store.watch import MANY_KEYS, compute_fingerprint
 from yrnode.store.wire import Fingerprint
 
 
@@ -40,6 +40,9 @@ class SilentStream:
         if self.store.broken:
             raise StoreUnavailable("broken")
         return compute_fingerprint({kv.key: kv for kv in self.store.items})
+
+    async def read_store_version(self, prefix: str) -> int:
+        return self.store.store_version
 
     def close(self) -> None:
         self.store.open -= 1
@@ -67,12 +70,14 @@ class SilentStore:
         return SilentStream(self)
 
 
-async def test_a_stream_without_events_is_replaced_if_reads_return_changes() -> None:
+@pytest.mark.parametrize("count", [0, MANY_KEYS + 1])
+async def test_a_stream_without_events_is_replaced_if_reads_return_changes(count: int) -> None:
     store = SilentStore()
-    async with OpenWatch(cast(Store, store), "/", Listing("/", 1), idle_s=0.1) as watch:
+    others = store.items = tuple(kv(f"/{number}", 0) for number in range(count))
+    async with OpenWatch(cast(Store, store), "/", Listing("/", 1, others), idle_s=0.1) as watch:
         await until(lambda: watch.unbroken_since)
         begun = watch.unbroken_since
-        store.items, store.store_version = (kv("/a", 2),), 2
+        store.items, store.store_version = (*others, kv("/a", 2)), 2
         events = await read_events_until(watch, "/a", 30)
         assert [event.store_version for event in events] == [2]
         await until(lambda: watch.unbroken_since)

@@ -55,9 +55,13 @@ class Store:
         """Use these from now on. A watch at another one ends with its next probe."""
         self._transport.set_endpoints(endpoints)
 
-    async def get(self, key: str, *, keys_only: bool = False) -> KeyValue | None:
-        """Read a key. Return None if it does not exist. `keys_only` leaves out the value, which may be large."""
-        return await self._observe(self._transport.call(wire.get(key, keys_only=keys_only), idempotent=True))
+    async def get(self, key: str, *, keys_only: bool = False, store_version: int = 0) -> KeyValue | None:
+        """Read a key. Return None if it does not exist.
+
+        `keys_only` leaves out the value, which may be large. `store_version`: as for `list`.
+        """
+        request = wire.get(key, keys_only=keys_only, store_version=store_version)
+        return await self._observe(self._transport.call(request, idempotent=True))
 
     async def list(self, prefix: str, *, store_version: int = 0) -> Listing:
         """Read all keys under a prefix, now or at an earlier store version (HistoryCompacted if etcd does not have

@@ -248,9 +248,16 @@ class WatchStream(ABC):
 
     async def probe(self, prefix: str) -> wire.Fingerprint:
         """Read the prefix at the endpoint of this connection."""
+        return await self._call(wire.fingerprint(prefix))
+
+    async def read_store_version(self, prefix: str) -> int:
+        """Read the store version there. Unlike `probe`, this costs etcd the same for any number of keys."""
+        return await self._call(wire.read_store_version(prefix))
+
+    async def _call(self, request: wire.Request[T]) -> T:
         if not self.transport.has_endpoint(self.endpoint):
             raise StoreUnavailable(self._format_error("it is no longer an endpoint"))
-        return await self.transport.call_endpoint(self.endpoint, wire.fingerprint(prefix))
+        return await self.transport.call_endpoint(self.endpoint, request)
 
     @abstractmethod
     def close(self) -> None: ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -22,6 +23,9 @@ _MAX_EVENT_DELAY_S = 0.5
 _MIN_RETRY_DELAY_S = 0.05
 _MAX_RETRY_DELAY_S = 1.0
 """The longest delay is less than a third of a lease of 5 s."""
+MANY_KEYS = 256
+"""With more keys, a watch avoids reading them all. All nodes watch, so etcd's load would be quadratic."""
+_COMPARED_KEYS = 8
 
 
 def diff_listing(known: Mapping[str, KeyValue], listing: Listing) -> tuple[KeyEvent, ...]:
@@ -57,6 +61,8 @@ class Watch:
         self._prefix = prefix
         self._idle_s = idle_s
         self._store_version = 0
+        self._compared_version: int | None = None
+        """A store version up to which the present connection is known to have missed nothing."""
         self._known: dict[str, KeyValue] = {}
         self._backoff = Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S, jitter=0.5)
         self._task: asyncio.Task[None] | None = None
@@ -138,17 +144,36 @@ class Watch:
         """
         if self._store_version:
             with contextlib.suppress(HistoryCompacted):
-                past = await self._store.list(self._prefix, store_version=self._store_version)
-                if {kv.key: kv for kv in past.items} == self._known:
+                if await self._has_same_history():
                     return
         listing = await self._store.list(self._prefix)
         self._add_events(diff_listing(self._known, listing))
         self._store_version = listing.store_version
 
+    async def _has_same_history(self) -> bool:
+        """Return whether etcd had the known keys at their store version. Raises HistoryCompacted."""
+        version = self._store_version
+        newest = heapq.nlargest(_COMPARED_KEYS, self._known.values(), key=lambda kv: kv.mod_revision)
+        if len(self._known) > MANY_KEYS and newest[0].mod_revision == version:
+            # Another history would not end with the same writes, which have random leases and the times of nodes.
+            return newest == [await self._store.get(kv.key, store_version=version) for kv in newest]
+        past = await self._store.list(self._prefix, store_version=version)
+        return {kv.key: kv for kv in past.items} == self._known
+
+    async def _is_complete(self, stream: WatchStream) -> bool:
+        """Return whether the stream has delivered all changes that a read of etcd finds."""
+        version = await stream.read_store_version(self._prefix) if len(self._known) > MANY_KEYS else None
+        if version is not None and version in (self._store_version, self._compared_version):
+            return True
+        is_complete = await stream.probe(self._prefix) == compute_fingerprint(self._known)
+        self._compared_version = version if is_complete else None
+        return is_complete
+
     async def _deliver(self, stream: WatchStream) -> None:
         """Deliver events until the connection breaks, or does not deliver what a read of etcd returns."""
         reading = asyncio.ensure_future(stream.next())
         is_behind = False
+        self._compared_version = None
         try:
             while True:
                 # While events are missing, wait only for them.
@@ -160,7 +185,7 @@ class Watch:
                     self._add_events(reading.result())
                     self._record_sync()
                     reading = asyncio.ensure_future(stream.next())
-                elif await stream.probe(self._prefix) == compute_fingerprint(self._known):
+                elif await self._is_complete(stream):
                     self._record_sync()
                     if sync_requested:
                         self._sync_request = asyncio.get_running_loop().create_future()

@@ -43,8 +43,8 @@ class Fingerprint:
     count: int
 
 
-def get(key: str, *, keys_only: bool = False) -> Request[KeyValue | None]:
-    body = {**_select_keys(key), "keys_only": keys_only}
+def get(key: str, *, keys_only: bool = False, store_version: int = 0) -> Request[KeyValue | None]:
+    body = {**_select_keys(key), "keys_only": keys_only, "revision": str(store_version)}
     return Request("kv/range", body, lambda response: next(iter(_parse_key_values(response)), None))
 
 
@@ -55,6 +55,11 @@ def listing(prefix: str, store_version: int) -> Request[Listing]:
         return Listing(prefix, store_version or _parse_store_version(response), _parse_key_values(response))
 
     return Request("kv/range", {**_select_keys(prefix, prefix=True), "revision": str(store_version)}, parse)
+
+
+def read_store_version(key: str) -> Request[int]:
+    """Read only the present store version. `key` is any that the client may read."""
+    return Request("kv/range", {**_select_keys(key), "keys_only": True}, _parse_store_version)
 
 
 def fingerprint(prefix: str) -> Request[Fingerprint]:
