@@ -111,6 +111,7 @@ def test_the_tables_of_hundreds_of_groups_fit_on_a_screen(stage: str) -> None:
     lines = format_tables(*list_tables(status))
     assert len(lines) < 30
     assert max(map(len, lines)) < 120
+    assert len(format_summary(status)[0]) < 250
     assert any(row.startswith("g40 failed") for row in list_rows(status, "GROUP")[:3])
 
 

@@ -10,6 +10,7 @@ from yrnode.explain.incidents.additions import is_being_added, replaces_missing_
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
 from yrnode.policy.routing.ladder import FAILURE
 
@@ -115,7 +116,7 @@ def describe_headline(headline: Headline, now: float | None = None) -> str:
         case ServingState.SERVING:
             return title
         case ServingState.STARTING:
-            return f"{title}: {', '.join(headline.parts)}"
+            return f"{title}: {shorten_names(list(headline.parts))}"
         case ServingState.UNKNOWN:
             return f"{title}: {_join_details(headline)}{duration}"
     return f"{title}{duration}: {describe_parts(headline)}"
@@ -123,7 +124,7 @@ def describe_headline(headline: Headline, now: float | None = None) -> str:
 
 def describe_parts(headline: Headline) -> str:
     """Describe the parts of the headline, such as "green is draining (kernel update)"."""
-    parts = ", ".join(_describe_part(name, part.condition) for name, part in headline.parts.items())
+    parts = shorten_names([_describe_part(name, part.condition) for name, part in headline.parts.items()])
     detail = _join_details(headline)
     return f"{parts} ({detail})" if detail else parts
 
