@@ -12,10 +12,12 @@ from tests.cli.command_line import run_command
 from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from tests.relay.test_fair_queue import FLOOD, OTHER
 from tests.relay.test_open_requests import one_rank
-from yrnode.cli import requests
+from yrnode.cli import request_search, requests
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
+from yrnode.process.access_log_reader import parse_line
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
+from yrnode.relay.request_log import _encode_line
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
@@ -89,6 +91,21 @@ def test_the_lists_of_a_long_log_are_exact_and_wrong_keys_hide_no_lost_request(t
         ("10.0.0.1", None, 2, 2, 4.0, "", 0),
         ("10.0.0.2", None, 6000, 6000, 0.0, "", 0),
     ]
+
+
+def test_only_the_lines_of_the_period_are_parsed_in_whatever_order_they_are(tmp_path, monkeypatch):
+    # Long requests are logged late, and the clock has jumped back twice.
+    arrivals = [5000.5, 1000.0, 999.999, 9000.0, 10.0, 2000.0, 2000.001, 1500.25, 20.0]
+    records = [RequestRecord(f"r{at}", at, "10.0.0.1") for at in arrivals]
+    records.append(RequestRecord('","time":1.0,', 1200.0, "10.0.0.1"))
+    append_lines(tmp_path, 10**6, b"".join(map(_encode_line, records)))
+    parsed = []
+    monkeypatch.setattr(
+        request_search, "parse_line", lambda kind, line: parsed.append(line) or parse_line(kind, line)
+    )
+    summary = search_log(tmp_path, "n0", RequestQuery(10, since=1000.0, until=2000.0))
+    assert [request.time for request in summary.latest] == [2000.0, 1500.25, 1200.0, 1000.0]
+    assert len(parsed) == 4
 
 
 async def test_the_overview_has_the_last_hour_of_all_relays(relays):

@@ -24,6 +24,8 @@ The busiest client of the cluster need not be the busiest at any relay.
 """
 _TRIMMED_AFTER = 1000
 _LINE = TypeAdapter(LoggedRequest)
+_ARRIVAL = re.compile(rb'\{"id":"[^"\\]*","time":(\d+\.\d+),')
+"""Matches the usual beginning of a line. The group is the request's arrival."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class RequestQuery:
     def matches(self, request: LoggedRequest) -> bool:
         if not self.since <= request.time <= self.until or self.client not in ("", request.address):
             return False
-        if self.key.casefold() not in ("", _name_key(request).casefold()):
+        if self.key and self.key.casefold() != _name_key(request).casefold():
             return False
         # The status and the relay's own log have the short form of an ID.
         return not self.id or self.id in (request.id, shorten_id(request.id), *request.traceparent.split("-")[1:2])
@@ -64,11 +66,22 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
             if missed := read_missed(line):
                 reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
                 gaps.append(LogGap(node, missed.since, missed.until, reason))
-            if needle in line and (request := parse_line(_LINE, line)) and query.matches(request):
+            if needle not in line or _is_outside_period(line, query):
+                continue
+            if (request := parse_line(_LINE, line)) and query.matches(request):
                 request.node = node
                 builder.add_request(request)
     builder.add_summary(RequestSummary(gaps=_clip_gaps(gaps, query)))
     return builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
+
+
+def _is_outside_period(line: bytes, query: RequestQuery) -> bool:
+    """Whether the line's beginning shows that it need not be parsed.
+
+    Each line is tested, because the log is not sorted: a request is logged at its end, and the clock may jump back.
+    """
+    arrival = _ARRIVAL.match(line)
+    return arrival is not None and not query.since <= float(arrival[1]) <= query.until
 
 
 def summarize_open(requests: Sequence[LoggedRequest]) -> RequestSummary:
