@@ -10,6 +10,7 @@ import ipaddress
 import itertools
 import re
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 Address = IPv4Address | IPv6Address
@@ -21,6 +22,8 @@ _IPV6 = re.compile(
 )
 """Only the ranges in use, because a name such as `add::face` is a valid address too. A port may follow."""
 _NETMASK = re.compile(r"255\.255\.\d+\.\d+")
+_CACHED_ADDRESSES = 4096
+"""An access log has the same few addresses in each line."""
 _CONTEXT_LENGTH = 64
 _CONTEXT_WORD = re.compile(
     r"(?P<client>client|forwarded|real.ip|\bfrom\b|\bsrc\b|peer|remote.addr)"
@@ -64,22 +67,26 @@ class AddressFilter:
         return self._names[address] + rest
 
     def _is_kept(self, address: Address, match: re.Match[str]) -> bool:
-        if address in self._kept or address.is_loopback or address.is_unspecified or address.is_multicast:
+        if address in self._kept or _is_special(address):
             return True
-        if isinstance(address, IPv6Address):
+        if isinstance(address, IPv6Address) or _ACCESS_LINE.match(match.string, match.end()):
             return False
-        if address.is_reserved:
-            # It is a netmask, or the broadcast address.
-            return True
         before = match.string[max(0, match.start() - _CONTEXT_LENGTH) : match.start()].rpartition("\n")[2]
         subject = next((word.lastgroup for word in reversed(list(_CONTEXT_WORD.finditer(before)))), None)
-        if subject == "client" or _ACCESS_LINE.match(match.string, match.end()):
+        if subject == "client":
             return False
         if subject == "npu" or any(address in network for network in self._npu_networks):
             return True
         if _NAME_OF_ADDRESS.search(before) or _PORT.match(match.string, match.end()):
             return False
         return _is_version(address, is_named=subject == "version" or bool(_PART_OF_NAME.search(before)))
+
+
+@lru_cache(_CACHED_ADDRESSES)
+def _is_special(address: Address) -> bool:
+    """Whether no client can have the address. A reserved one is a netmask, or the broadcast address."""
+    is_reserved = isinstance(address, IPv4Address) and address.is_reserved
+    return is_reserved or address.is_loopback or address.is_unspecified or address.is_multicast
 
 
 def _is_version(address: IPv4Address, *, is_named: bool) -> bool:
@@ -90,6 +97,7 @@ def _is_version(address: IPv4Address, *, is_named: bool) -> bool:
     return is_named or (patch == 0 and max(major, minor, build) < 30)
 
 
+@lru_cache(_CACHED_ADDRESSES)
 def _parse_address(text: str) -> tuple[Address | None, str]:
     """Return the address at the beginning of the text, and the rest. uvicorn appends a port without brackets."""
     for written in (text, text.rpartition(":")[0]):

@@ -32,7 +32,11 @@ _MIN_LENGTH_WITHIN_WORD = 8
 _HARMLESS = re.compile(r"true|false|none|null|\d{1,5}", re.IGNORECASE)
 
 # Names of files with secrets are not secret themselves, and neither is the shell's variable PWD.
-_NAME = rf"(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}(?:[-_.](?!(?:file|path|dir)\b)[\w.-]{{0,255}})?"
+# The test for a letter only saves time: at most positions of a log, it spares the search for all names.
+_NAME = (
+    rf"(?=[a-z])(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}"
+    r"(?:[-_.](?!(?:file|path|dir)\b)[\w.-]{0,255})?"
+)
 _HARMLESS_NAME = re.compile(r"[-_.](?:file|path|dir)$|key[-_.]prefix$", re.IGNORECASE)
 _SERVICE_SECRET_NAME = re.compile(r"(?i:passw(?:or)?d)$|(?:^|_)(?:AUTH|PASS|PW)$")
 """Further names, such as PGPASSWORD. Only in services and commands: elsewhere, they would reject valid files."""
@@ -62,8 +66,8 @@ _API_KEYS = re.compile(rf"(--api[-_]key)((?:[ \t]+(?:{_KEY}))+|\\*[\"'](?:, ?{_Q
 _NEXT_KEY = re.compile(rf"([ \t,])(?:{_KEY})")
 _URL_CREDENTIALS = re.compile(r"(://)([^/\s\"']+)@")
 _KNOWN_FORM = re.compile(
-    r"(\bbearer\s+)[\w.~+/=-]{8,}"
-    r"|()(?:\bsk-[\w-]{16,}|\bhf_\w{20,}|\bgh[pousr]_\w{20,}|\bAKIA[0-9A-Z]{16}\b|\beyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)",
+    r"(?=[a-z])\b(?:(bearer\s+)[\w.~+/=-]{8,}"
+    r"|sk-[\w-]{16,}|hf_\w{20,}|gh[pousr]_\w{20,}|AKIA[0-9A-Z]{16}\b|eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)",
     re.IGNORECASE,
 )
 _PRIVATE_KEY = re.compile(
