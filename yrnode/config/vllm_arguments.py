@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any
 
 from yrnode.model.json_text import parse_json_or
@@ -54,6 +55,7 @@ def normalize_name(name: str) -> str:
     return head.replace("_", "-") + dot + keys
 
 
+@lru_cache(maxsize=1024)
 def normalize_flag(word: str) -> str:
     """Write a flag with its full name: `-tp=2` and `--tensor=2` become `--tensor-parallel-size=2`.
 

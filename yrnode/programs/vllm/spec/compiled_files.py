@@ -256,8 +256,10 @@ def list_package_dirs(spec: ComponentSpec) -> list[Path]:
 
 
 def _find_metadata(package: str, package_dirs: Sequence[Path]) -> Path | None:
-    entries = (path / name for path in package_dirs for name in list_directory(path))
-    return next((e for e in entries if e.name.startswith(f"{package}-") and e.suffix == ".dist-info"), None)
+    entries = (
+        path / name for path in package_dirs for name in list_directory(path) if name.startswith(f"{package}-")
+    )
+    return next((entry for entry in entries if entry.suffix == ".dist-info"), None)
 
 
 def _name_version(package_dirs: Sequence[Path]) -> str:
