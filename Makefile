@@ -239,6 +239,9 @@ bench: $(VENV)/.dev etcd
 else ifeq ($(ONLY),scale)
 bench: $(VENV)/.dev etcd
 	@$(PY) -m bench.scale $(ARGS)
+else ifeq ($(ONLY),commands)
+bench: $(VENV)/.dev etcd
+	@$(PY) -m bench.commands $(ARGS)
 else ifeq ($(ONLY),relay)
 # The cost of a chunk, beside vllm-router and the sample proxy.
 bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
