@@ -16,7 +16,7 @@ from yrnode.api.server import ApiServer
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
-from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
+from yrnode.model.timeouts import ACCEPT_TIMEOUT_S
 from yrnode.process.lock import lock_node
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 

@@ -11,7 +11,7 @@ from yrnode.cli import rollout
 from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.control import require_confirmation
+from yrnode.cli.control import APPLY_TIMEOUT_S, require_confirmation
 from yrnode.cli.table import print_json
 from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
 from yrnode.config.etcd_access import SECURE_COMMAND
@@ -27,9 +27,6 @@ from yrnode.model.units import format_time_span
 if TYPE_CHECKING:
     from yrnode.interface.commands import AppliedFileJson, ComparedFileJson
     from yrnode.interface.revisions import TargetJson
-
-APPLY_TIMEOUT_S = 180.0
-"""How long the daemon may take to source the scripts of `env_from`, and to wait for the other nodes' responses."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

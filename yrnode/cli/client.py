@@ -5,6 +5,7 @@ No proxy is used. Commands that run often must start quickly, so modules for val
 
 import argparse
 import contextlib
+import hashlib
 import http.client
 import json
 import os
@@ -19,7 +20,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from yrnode.config.paths import CONTROL_SOCKET
+from yrnode import __version__
+from yrnode.config.paths import CONTROL_SOCKET, find_file, find_run_dir
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 
@@ -33,6 +35,8 @@ MAX_RESPONSE_BYTES = 64 * 1024**2
 STREAM_TIMEOUT_S = 45.0
 """How long a stream of events may be silent. The daemon sends a comment every 15 s."""
 _SEARCH_TIMEOUT_S = 2.0
+_VALID_FILE_TIMEOUT_S = 0.25
+"""Short, because a command can parse the file itself in about this time."""
 
 
 class DaemonUnreachable(CommandFailed):
@@ -72,13 +76,14 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
 
     `warn` prints the first error. With `must_run`, a file with errors is accepted only if its daemon runs.
     """
+    file = find_file(args.config)
+    if location := locate_by_valid_file(file, args.node):
+        return location
     from yrnode.config.layout import get_api_settings
     from yrnode.config.load import load_cluster
     from yrnode.config.local_node import identify_node
-    from yrnode.config.paths import find_file
     from yrnode.util.threads import call_with_timeout
 
-    file = find_file(args.config)
     try:
         cluster = load_cluster(file)
     except UsageError as e:
@@ -103,10 +108,30 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
     return replace(running or location, host=api.host, port=api.port)
 
 
+def locate_by_valid_file(file: str, node_name: str | None) -> DaemonLocation | None:
+    """Find a daemon that has already validated the file as it is now, or return None.
+
+    This saves the parser's time and its imports, which are most of a short command.
+    """
+    run_dir = find_run_dir(file, os.environ)
+    if run_dir is None:
+        return None
+    with contextlib.suppress(OSError, CommandFailed, UsageError, KeyError):
+        answer = _query_location(file, run_dir, _VALID_FILE_TIMEOUT_S)
+        location = _match_location(answer, file, node_name, run_dir)
+        valid = answer["valid_file"]
+        if location and valid["digest"] == hash_cluster_file(file, Path(file).read_bytes()):
+            return replace(location, host=valid["host"], port=valid["port"])
+    return None
+
+
+def hash_cluster_file(file: str, content: bytes) -> str:
+    """Hash everything that decides whether a cluster file is valid. Its relative paths begin at its directory."""
+    return hashlib.sha256(b"\0".join((__version__.encode(), os.fsencode(os.path.abspath(file)), content))).hexdigest()
+
+
 def locate_quickly(args: argparse.Namespace) -> DaemonLocation | None:
     """Find the daemon without parsing the whole file, for `yrnode probe`. Return None if that is not possible."""
-    from yrnode.config.paths import find_file, find_run_dir
-
     file = find_file(args.config)
     run_dir = None if args.node or os.environ.get("YRNODE_NODE") else find_run_dir(args.config, os.environ)
     if run_dir is None or (os.path.exists(file) and not (run_dir / CONTROL_SOCKET).exists()):
@@ -156,15 +181,26 @@ def _locate_socket(file: str, run_dir: Path) -> DaemonLocation:
 
 def _find_running_daemon(file: str, node_name: str | None, expected: Path | None = None) -> DaemonLocation | None:
     """Find the one daemon that was started with the file. If the `expected` socket exists, no other is tried."""
-    node_name = node_name or os.environ.get("YRNODE_NODE")
     found = []
     for path in [expected] if expected and os.path.exists(expected) else _list_control_sockets():
         with contextlib.suppress(OSError, CommandFailed, UsageError, KeyError):
-            answer = DaemonClient(_locate_socket(file, path.parent), _SEARCH_TIMEOUT_S).get_json("/location")
-            if os.path.realpath(answer["file"]) == os.path.realpath(file) and node_name in (None, answer["node"]):
-                directories = path.parent, Path(answer["state_dir"]), Path(answer["log_dir"])
-                found.append(DaemonLocation(file, answer["cluster"], answer["node"], *directories))
+            answer = _query_location(file, path.parent, _SEARCH_TIMEOUT_S)
+            if location := _match_location(answer, file, node_name, path.parent):
+                found.append(location)
     return found[0] if len(found) == 1 else None
+
+
+def _query_location(file: str, run_dir: Path, timeout_s: float) -> Any:
+    return DaemonClient(_locate_socket(file, run_dir), timeout_s).get_json("/location")
+
+
+def _match_location(answer: Any, file: str, node_name: str | None, run_dir: Path) -> DaemonLocation | None:
+    """Return the location that a daemon has reported, unless it was started with another file or for another node."""
+    node_name = node_name or os.environ.get("YRNODE_NODE")
+    if os.path.realpath(answer["file"]) != os.path.realpath(file) or node_name not in (None, answer["node"]):
+        return None
+    directories = run_dir, Path(answer["state_dir"]), Path(answer["log_dir"])
+    return DaemonLocation(file, answer["cluster"], answer["node"], *directories)
 
 
 def _list_control_sockets() -> Iterator[Path]:

@@ -16,12 +16,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
+from yrnode.cli.configured_secrets import list_configured_secrets
 from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, add_trial_option, is_trial_over_ssh, open_hosts
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.remote_files import Collector, add_received_files, collect_nodes, fetch_files, print_file
 from yrnode.cli.render import render_node
-from yrnode.cli.running_config import find_running_config, list_configured_secrets
+from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_bytes, print_result
 from yrnode.collect.archive import AddFile, create_archive
 from yrnode.collect.collector import (

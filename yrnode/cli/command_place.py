@@ -33,11 +33,14 @@ def find_remote_cluster(args: argparse.Namespace) -> ClusterFile | None:
     # A container's health check is never about another machine.
     if args.verb == "probe" and not args.node:
         return None
-    from yrnode.cli.client import has_run_here
+    from yrnode.cli.client import has_run_here, locate_by_valid_file
+
+    path = _choose_file(args)
+    if locate_by_valid_file(path, args.node):
+        return None
     from yrnode.config.load import read_cluster_file
     from yrnode.config.local_node import list_local_nodes
 
-    path = _choose_file(args)
     try:
         file = read_cluster_file(path)
     except UsageError:

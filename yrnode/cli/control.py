@@ -13,11 +13,13 @@ from yrnode.cli.table import print_json, print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.text import QUESTION_END, sanitize_text
+from yrnode.model.timeouts import ACCEPT_TIMEOUT_S
 from yrnode.model.units import format_time_span
-from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
 
 REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the daemon."""
+APPLY_TIMEOUT_S = 180.0
+"""How long the daemon may take to source the scripts of `env_from`, and to wait for the other nodes' responses."""
 _EXTRA_TIMEOUTS_S = {"pause": ACCEPT_TIMEOUT_S, "resume": ACCEPT_TIMEOUT_S, "restart": 10.0}
 """By verb: for the other nodes to accept a pause, or to check their hosts."""
 _POLL_PERIOD_S = 0.1

@@ -24,6 +24,7 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
+from yrnode.cli.valid_file import ValidFileReporter
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_security import creates_certificates
@@ -46,6 +47,7 @@ from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.security import lacks_default_certificates
 from yrnode.node.revisions.served_files import find_served_cluster, has_served
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
+from yrnode.node.revisions.validation import FILE_PERIOD_S
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import lock_node
 from yrnode.process.paths import make_passable
@@ -245,34 +247,40 @@ class _Daemon:
             unblock_signals(*BLOCKED_SIGNALS)
             if shut_down:
                 self.supervisor.shut_down()
-            api = self._create_api(node)
+            location = self._describe_location(node)
+            api = self._create_api(node, location)
             await api.start()
             stack.push_async_callback(api.close)
             await self._serve_peers(api, node)
             notifications = background.start_task("systemd notifications", self._notify_systemd, may_end=True)
+            reporter = ValidFileReporter(location, self.supervisor.revisions.validator.read_own_file)
+            validations = background.start_periodic_task("valid file", reporter.update, FILE_PERIOD_S)
             if early_signals:
                 self._handle_sigterm()
             try:
                 await self.supervisor.run()
             finally:
-                tasks = (notifications, self._sigterm_task)
+                tasks = (notifications, validations, self._sigterm_task)
                 await background.cancel_tasks(*(task for task in tasks if task is not None))
                 status = "components keep running" if self.supervisor.detached else "all components have stopped"
                 send_notification(STOPPING="1", STATUS=status)
 
-    def _create_api(self, node: NodeHandle) -> ApiServer:
+    def _describe_location(self, node: NodeHandle) -> LocationJson:
         renderer = self.library.renderer
-        listen = get_api_settings(self.cluster, renderer.node)
         own = get_node_directories(self.cluster, renderer.node)
-        make_passable(own.run_dir)
-        location: LocationJson = {
+        return {
             "cluster": node.identity.cluster,
             "node": node.identity.node,
             "file": renderer.file,
             "state_dir": str(own.state_dir),
             "log_dir": str(own.log_dir),
         }
-        return ApiServer(node, listen.host, listen.port, own.run_dir / CONTROL_SOCKET, location)
+
+    def _create_api(self, node: NodeHandle, location: LocationJson) -> ApiServer:
+        listen = get_api_settings(self.cluster, self.library.renderer.node)
+        run_dir = get_node_directories(self.cluster, self.library.renderer.node).run_dir
+        make_passable(run_dir)
+        return ApiServer(node, listen.host, listen.port, run_dir / CONTROL_SOCKET, location)
 
     async def _serve_peers(self, api: ApiServer, node: NodeHandle) -> None:
         """Serve the API for other nodes if there are certificates. It is never served without TLS."""

@@ -8,18 +8,16 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import fields
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 from yrnode.cli import broken_pipe
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.names import reject_unknown_name
-from yrnode.compat.migration.event_log import convert_event_log
-from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.model.event import Event, EventType
 from yrnode.model.layout import is_group_member
 from yrnode.model.text import sanitize_text
-from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
 _RECONNECT_PERIOD_S = 0.5
 _DEFAULT_EVENTS = 50
@@ -50,10 +48,7 @@ def run(args: argparse.Namespace) -> int:
         if name and not any(name in _list_names(event) for event in events):
             reject_unknown_name(name, client.get_json("/status"))
     except DaemonUnreachable as e:
-        reject_later_format(location.state_dir)
-        saved = read_events(location.state_dir / EVENTS_FILE, _MAX_SAVED_EVENTS)
-        saved = [*itertools.chain(*convert_event_log(location.state_dir).values()), *saved]
-        events = [event.to_dict() for event in saved if event.seq > after]
+        events = [event.to_dict() for event in _read_saved_events(location.state_dir) if event.seq > after]
         if not events and not args.follow:
             raise
         print(f"{e}; these events are from its file", file=sys.stderr)
@@ -65,6 +60,17 @@ def run(args: argparse.Namespace) -> int:
         broken_pipe.exit_on_broken_pipe()
         _follow_events(client, events[-1]["seq"] if events else after, is_selected, args.output)
     return 0
+
+
+def _read_saved_events(state_dir: Path) -> list[Event]:
+    # Imported here, because they load pydantic.
+    from yrnode.compat.migration.event_log import convert_event_log
+    from yrnode.compat.migration.format_mark import reject_later_format
+    from yrnode.telemetry.event_file import EVENTS_FILE, read_events
+
+    reject_later_format(state_dir)
+    saved = read_events(state_dir / EVENTS_FILE, _MAX_SAVED_EVENTS)
+    return [*itertools.chain(*convert_event_log(state_dir).values()), *saved]
 
 
 def _list_names(event: dict[str, Any]) -> set[str]:

@@ -8,9 +8,8 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from yrnode.cli.apply import APPLY_TIMEOUT_S
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.control import require_confirmation
+from yrnode.cli.control import APPLY_TIMEOUT_S, require_confirmation
 from yrnode.cli.table import format_table, print_result, print_warnings
 from yrnode.model.errors import UsageError
 from yrnode.model.text import sanitize_text, shorten_names

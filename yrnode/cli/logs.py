@@ -17,10 +17,10 @@ from urllib.parse import quote
 from yrnode.cli import broken_pipe
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable, locate_daemon
+from yrnode.cli.configured_secrets import list_configured_secrets
 from yrnode.cli.log_follower import LogFollower
 from yrnode.cli.log_period import LogPart, read_all_lines, read_last_lines, select_period
 from yrnode.cli.peer_client import PeerClient, PeerError, PeerRejection, PeerTooOld
-from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
@@ -69,9 +69,13 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("yrnode logs: --follow has no end; use either --follow or --until")
     if args.n is None and args.since is None:
         args.n = _DEFAULT_LINES
-    if cluster := find_cluster_of_other_node(args):
-        _print_remote_lines(args, cluster, args.node)
-        return 0
+    # `running_config` loads all programs, so it is imported only if another node may be meant.
+    if args.node:
+        from yrnode.cli.running_config import find_cluster_of_other_node
+
+        if cluster := find_cluster_of_other_node(args):
+            _print_remote_lines(args, cluster, args.node)
+            return 0
     location = locate_daemon(args)
     try:
         _print_local_lines(args, location)
@@ -79,6 +83,8 @@ def run(args: argparse.Namespace) -> int:
         node = _find_other_node(args.name, DaemonClient(location))
         if not node:
             raise
+        from yrnode.cli.running_config import find_running_config
+
         _print_remote_lines(args, find_running_config(args).cluster, node)
     return 0
 

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from yrnode import __version__
 from yrnode.cli.command_place import HOST_COMMAND, belongs_in_container, find_remote_cluster
 from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys, list_problem_sections
+from yrnode.cli.imports import speed_up_imports
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
 
@@ -187,7 +188,8 @@ def create_parser(name: str) -> CommandParser:
     """Create the parser of a command. The man page and the completions of shells are generated from it too."""
     module, description = COMMANDS[name]
     parser = CommandParser(f"yrnode {name}", f"{description[0].upper()}{description[1:]}.")
-    command = import_module(f"yrnode.cli.{module}")
+    with speed_up_imports():
+        command = import_module(f"yrnode.cli.{module}")
     command.add_arguments(parser)
     add_common_options(parser)
     parser.set_defaults(run=command.run, verb=name)

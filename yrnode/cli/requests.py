@@ -15,11 +15,12 @@ from pydantic import TypeAdapter, ValidationError
 
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonLocation, locate_daemon
+from yrnode.cli.configured_secrets import list_configured_secrets
 from yrnode.cli.open_requests import find_open_requests
 from yrnode.cli.peer_client import PeerClient, PeerError, PeerTooOld
 from yrnode.cli.request_search import MIN_NODE_CLIENTS, RequestQuery, join_summaries, search_log, summarize_open
 from yrnode.cli.request_text import describe_gap, format_matches, format_open, format_overview
-from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
+from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import CommandFailed, UsageError

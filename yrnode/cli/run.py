@@ -1,14 +1,12 @@
 """`yrnode run`: run the daemon, in the foreground or below an init process that restarts it."""
 
 import argparse
-import contextlib
 import faulthandler
-import gc
 import os
 import signal
 import sys
-from collections.abc import Iterator
 
+from yrnode.cli.imports import speed_up_imports
 from yrnode.model.errors import UsageError
 from yrnode.model.units import parse_duration
 
@@ -55,31 +53,13 @@ def _run_daemon(args: argparse.Namespace, below_init: bool) -> int:
     if below_init:
         # The others are unblocked when the event loop handles them.
         unblock_signals(signal.SIGTERM, signal.SIGCHLD)
+    # pydantic would load the plugins of all installed packages. Components do not inherit this variable.
+    os.environ["PYDANTIC_DISABLE_PLUGINS"] = "1"
     # Imported here because it takes long: the init process does not need it, and SIGTERM must be handled before.
-    with _speed_up_imports():
+    with speed_up_imports():
         from yrnode.cli.daemon import run_daemon
 
     return run_daemon(args, unit, below_init, early_signals)
-
-
-@contextlib.contextmanager
-def _speed_up_imports() -> Iterator[None]:
-    """Skip the work that the daemon's libraries do for other uses, which is a sixth of its start."""
-    certificates = os.environ.get("SSL_CERT_FILE")
-    # aiohttp parses the system's CA certificates twice. yrnode passes its own TLS context with every request.
-    os.environ["SSL_CERT_FILE"] = os.devnull
-    # pydantic would load the plugins of all installed packages. Components do not inherit this variable.
-    os.environ["PYDANTIC_DISABLE_PLUGINS"] = "1"
-    gc.disable()
-    try:
-        yield
-    finally:
-        # Otherwise each full garbage collection searches the imported modules, and blocks the event loop for 50 ms.
-        gc.freeze()
-        gc.enable()
-        del os.environ["SSL_CERT_FILE"]
-        if certificates is not None:
-            os.environ["SSL_CERT_FILE"] = certificates
 
 
 def _run_init(args: argparse.Namespace) -> int:

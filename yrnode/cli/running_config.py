@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
+from yrnode.cli.configured_secrets import STATE_TIMEOUT_S
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_security import secure_cluster
@@ -18,11 +19,10 @@ from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import ClusterFile, parse_leniently, read_cluster_file, read_file_to_run, read_text
+from yrnode.config.load import ClusterFile, read_cluster_file, read_file_to_run, read_text
 from yrnode.config.local_node import find_interface, identify_node
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
-from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision, get_number, list_hashes, name_revision
 from yrnode.model.spec import ComponentSpec
@@ -30,13 +30,10 @@ from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.security import keep_generated_key, keep_security
 from yrnode.node.revisions.startup import keep_reading
-from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host, list_present_scripts
 from yrnode.util import threads
 
-_TIMEOUT_S = 5.0
-"""How long to wait for `state_dir`, in commands that also work without it."""
 _SEEDS_TIMEOUT_S = 2.0
 
 
@@ -140,18 +137,6 @@ def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> d
     return {t["name"]: ids[t["revision"]] for t in targets if t["revision"] in ids and not t["node"]}
 
 
-def list_configured_secrets(location: DaemonLocation) -> list[str]:
-    """Return the secrets of the cluster file and of all saved revisions, because logs outlast a rollout."""
-    files = RevisionFiles(location.state_dir)
-    documents = [parse_leniently(location.file)]
-    with contextlib.suppress(OSError):
-        revisions = threads.call_with_timeout(lambda: list(map(files.load_text, files.list_ids())), _TIMEOUT_S)
-        for revision in filter(None, revisions or ()):
-            with contextlib.suppress(UsageError):
-                documents.append(parse_yaml(revision.text.encode(), location.file, is_stored=True).data)
-    return [secret for data in documents for secret in list_file_secrets(data, location.file)]
-
-
 def read_file_as_applied(args: argparse.Namespace) -> ClusterFile:
     """Read the cluster file as this node has applied its text, or would apply it. Raises UsageError."""
     found = _read_with_applied_reading(args)
@@ -175,7 +160,9 @@ def _read_with_applied_reading(args: argparse.Namespace) -> ClusterFile:
     found = read_file_to_run(args.config)
     try:
         state_dir = locate_daemon(args, warn=False).state_dir
-        read = threads.call_with_timeout(lambda: keep_security(keep_reading(found, state_dir), state_dir), _TIMEOUT_S)
+        read = threads.call_with_timeout(
+            lambda: keep_security(keep_reading(found, state_dir), state_dir), STATE_TIMEOUT_S
+        )
         return read or found
     except (OSError, UsageError):
         # This host is no node of the cluster, or the user cannot read its state.
@@ -188,7 +175,7 @@ def describe_file_difference(args: argparse.Namespace) -> list[str]:
     file = find_file(args.config)
     try:
         files = RevisionFiles(locate_daemon(args, warn=False).state_dir)
-        saved = threads.call_with_timeout(files.load_state, _TIMEOUT_S)
+        saved = threads.call_with_timeout(files.load_state, STATE_TIMEOUT_S)
         text = read_text(file)
     except UsageError:
         return []

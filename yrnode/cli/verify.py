@@ -14,9 +14,10 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from yrnode.cli.client import DaemonClient
+from yrnode.cli.configured_secrets import list_configured_secrets
 from yrnode.cli.host_options import add_host_options, add_trial_option, is_trial_over_ssh, open_hosts
 from yrnode.cli.peer_client import PeerClient, PeerError
-from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
+from yrnode.cli.running_config import RunningConfig, find_running_config
 from yrnode.cli.table import format_table, print_result
 from yrnode.cli.verify_features import add_logged_errors
 from yrnode.config.cluster import Cluster

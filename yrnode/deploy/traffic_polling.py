@@ -18,7 +18,6 @@ from yrnode.policy.revisions.traffic_check import (
     count_since,
     evaluate_traffic,
 )
-from yrnode.store import codec
 
 EVIDENCE_PATH = "/control/traffic-check"
 POLL_PERIOD_S = 1.0
@@ -40,6 +39,9 @@ def watch_traffic(
     has_new_image: bool = False,
 ) -> list[TrafficResult]:
     """Poll the relays until each group has a result or one has failed, and return the results so far."""
+    # Imported here, because it loads pydantic, which `rollout` needs for nothing else.
+    from yrnode.store import codec
+
     query = {
         "groups": {group.name: group.old_replicas for group in groups},
         "has_new_image": has_new_image,

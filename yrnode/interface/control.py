@@ -61,9 +61,16 @@ class RecordedJson(TypedDict):
     seq: Annotated[int, Doc("the sequence number of the event")]
 
 
+class ValidFileJson(TypedDict):
+    digest: Annotated[str, Doc("a hash of the file's path and content, and of the daemon's version")]
+    host: Annotated[str, Doc("the host of this node's `api.listen` in that file")]
+    port: Annotated[int, Doc("its port")]
+
+
 class LocationJson(TypedDict):
     file: NotRequired[Annotated[str, Doc("the cluster file of the daemon")]]
     state_dir: NotRequired[Annotated[str, Doc("the daemon's `state_dir`")]]
     log_dir: NotRequired[Annotated[str, Doc("the daemon's `log_dir`")]]
+    valid_file: NotRequired[Annotated[ValidFileJson, Doc("the last content of the cluster file that was valid")]]
     cluster: Annotated[str, Doc("the name of the cluster")]
     node: Annotated[str, Doc("the name of the node")]

@@ -26,14 +26,10 @@ from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
+from yrnode.model.timeouts import ACCEPT_TIMEOUT_S
 from yrnode.node import background
 from yrnode.node.state import NodeState
-from yrnode.policy.cluster.operator_requests import (
-    ACCEPT_TIMEOUT_S,
-    find_requested_rollouts,
-    get_group_record,
-    is_stopped,
-)
+from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.components.successors import restarts_by_successor

@@ -26,8 +26,6 @@ ABANDONED_AFTER_S = 30.0
 
 It leaves time for the host's running step. With the lease and the alert's delay, it has to stay below two minutes.
 """
-ACCEPT_TIMEOUT_S = 10.0
-"""How long a pause waits until all running nodes have accepted it."""
 
 
 def decide_request_actions(snapshot: Snapshot) -> list[Action]:
