@@ -29,6 +29,8 @@ from yrnode.config.paths import CONTROL_SOCKET
 TIMEOUT_S = 120
 SCRIPTS = ROOT / "tests/importer/scripts"
 SCRIPTS_BY_SCALE = {SMALL: "a3", LARGE: "pd"}
+_SETTLE_S = 0.005
+"""The CPU clock of another process lags until that process waits, or until the next tick of the scheduler."""
 _MAIN = "import sys; from yrnode.cli.main import main; sys.exit(main())"
 
 Measurement = Callable[[], tuple[float, int]]
@@ -75,6 +77,7 @@ def time_route(node: RunningNode, route: str, body: dict[str, Any] | None) -> tu
         for line in response:
             if line == b"event: status\n":
                 break
+        time.sleep(_SETTLE_S)
         return time.clock_gettime(clock) - before, response.status
 
 
