@@ -4,11 +4,14 @@ import json
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 
 from tests.relay.test_guard import bearer, create_rules, group
 from tests.support.relay import relay_before
 from yrnode.injected.middleware.cache_salts import OWNER_HEADER, SALT_HEADER, derive_cache_id, derive_salt
-from yrnode.relay.cache_salt import insert_salt
+from yrnode.relay.access import Access
+from yrnode.relay.body_analysis import analyze_body
+from yrnode.relay.protocol.client_key import ClientKey
 
 GROUPS = {"listed": group("a", "b"), "single": group("old", model="other", next_keys=["new"])}
 PATHS = (
@@ -129,4 +132,9 @@ async def test_a_client_cannot_name_the_blocks_that_decode_fetches_behind_a_prox
 )
 def test_an_ordinary_body_is_not_encoded_again(body):
     fields = json.loads(body)
-    assert json.loads(insert_salt(body.encode(), fields, OF_A)) == fields | {"cache_salt": OF_A}
+    request = make_mocked_request("POST", "/v1/completions")
+    access = Access(key=ClientKey(cache_id="team"))
+    # Encoding it again would raise SlowBodyError.
+    analysis = analyze_body(request, body.encode(), access, sends_tickets=False, may_be_slow=False)
+    sent = body.encode()[: analysis.kept_bytes] + analysis.ending
+    assert json.loads(sent) == fields | {"cache_salt": derive_salt("team", fields.get("cache_salt"))}

@@ -11,11 +11,14 @@ from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
 from tests.support.relay import build_client_arguments
-from yrnode.injected.middleware import marks
-from yrnode.relay import entry
+from yrnode.injected.middleware import marks, outline
+from yrnode.relay import body_analysis, entry
+from yrnode.relay.access import Access
+from yrnode.relay.body_analysis import analyze_body
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.json_body import parse_body
+from yrnode.relay.protocol.client_key import ClientKey
 
 CHAT = "/v1/chat/completions"
 REQUEST = make_mocked_request("POST", CHAT)
@@ -26,6 +29,10 @@ SCALARS = (
 CHARACTERS = ("a", "é", "文", "😀", "\x7f", "}", r"\n", r"\"", r"\\", r"\/", r"\u0000", r"\u6587", r"\uD83D\ude00")
 LONE_SURROGATES = (r"\ud83d ", r"\ude00", "\udc80")
 NAMES = ("model", "stream", "prompt", "", marks.ARGUMENTS, r"vllm\u005fxargs", marks.TICKET, r"\u0079rnode_ticket")
+READ_NAMES = (
+    *("messages", r"m\u0065ssages", "input", "system", "instructions", "prompt", "prompt_embeds", "tools", "n"),
+    *("model", r"m\u006fdel", "cache_salt", r"cache\u005fsalt", "bad_words", "store", marks.ARGUMENTS),
+)
 OTHER_ENCODINGS = ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be")
 SPACES = ("", "", " ", "\r\n\t")
 
@@ -73,11 +80,60 @@ def create_client(body, request=REQUEST):
     return RelayClient(*build_client_arguments(request, body, has_router=False))
 
 
-def test_the_parser_agrees_with_the_standard_one():
+@pytest.fixture(params=["whole", "outline"])
+def either_parser(request, monkeypatch):
+    if request.param == "outline":
+        monkeypatch.setattr(outline, "MIN_OUTLINE_BYTES", 0)
+
+
+def generate_request(generator):
+    """Return a body with the fields that the relay reads, each in a usual form or with any value."""
+
+    def generate_item():
+        role = generator.choice(("system", "user", "assistant", "tool"))
+        usual = (
+            f'{{"role":"{role}","content":{generate_value(generator, 1)}}}',
+            f'{{"role":"{role}","content":[{{"text":"{role}"}}],"type":"mcp","text":"a"}}',
+            '{"type":"function","function":{"parameters":{}}}',
+            "7",
+        )
+        return generator.choice((*usual, generate_value(generator, 1)))
+
+    def generate_field():
+        items = ",".join(generate_item() for _ in range(generator.randrange(5)))
+        return generator.choice((f"[{items}]", f"[{items}]", '"text"', generate_value(generator, 1)))
+
+    members = ",".join(f'"{name}":{generate_field()}' for name in generator.choices(READ_NAMES, k=5))
+    return f"{{{members}}}".encode(errors="surrogatepass")
+
+
+@pytest.mark.parametrize("path", [CHAT, "/v1/completions", "/v1/responses"])
+def test_the_analysis_of_an_outline_is_that_of_the_whole_body(monkeypatch, path):
+    def analyze(body):
+        try:
+            return analyze_body(request, body, access, sends_tickets=True)
+        except RelayError as e:
+            return e.code
+
+    request = make_mocked_request("POST", path)
+    access = Access(key=ClientKey(cache_id="team"))
+    generator = random.Random(5)
+    bodies = [generate_request(generator) for _ in range(1000)]
+    monkeypatch.setattr(outline, "MIN_OUTLINE_BYTES", 0)
+    results = list(map(analyze, bodies))
+    monkeypatch.setattr(body_analysis, "parse_body", lambda body, **_: json.loads(body))
+    for body, result in zip(bodies, results, strict=True):
+        assert result == analyze(body), body
+
+
+def test_the_parser_agrees_with_the_standard_one(monkeypatch):
+    """`tests/injected/middleware/test_outline.py` has the same for a body that is large enough for an outline."""
+    monkeypatch.setattr(outline, "MIN_OUTLINE_BYTES", sys.maxsize)
     for body in generate_bodies(seed=1):
         assert describe_result(parse_body, body) == describe_result(json.loads, body), body
 
 
+@pytest.mark.usefixtures("either_parser")
 def test_a_body_keeps_its_meaning_and_cannot_bring_a_ticket():
     forged = 0
     for body in generate_bodies(seed=2):
@@ -102,6 +158,7 @@ def test_a_body_keeps_its_meaning_and_cannot_bring_a_ticket():
 
 
 @pytest.mark.parametrize("space", [b"", b"\r\n\t "])
+@pytest.mark.usefixtures("either_parser")
 def test_a_usual_body_needs_neither_the_slow_parser_nor_a_new_encoding(monkeypatch, space):
     monkeypatch.delattr(json, "loads")
     members = '{ "prompt": "文\\u6587\\n"'.encode()
@@ -109,7 +166,10 @@ def test_a_usual_body_needs_neither_the_slow_parser_nor_a_new_encoding(monkeypat
     assert sent.startswith(members + b',"vllm_xargs":')
 
 
-@pytest.mark.parametrize("form", [b'{"a":%s}', b'{"a":%s,"vllm_xargs":{}}', b'{"a":1,"vllm_xargs":{"b":%s}}'])
+@pytest.mark.parametrize(
+    "form", [b'{"a":%s}', b'{"messages":[%s]}', b'{"a":%s,"vllm_xargs":{}}', b'{"a":1,"vllm_xargs":{"b":%s}}']
+)
+@pytest.mark.usefixtures("either_parser")
 def test_deep_nesting_passes_or_is_refused(form):
     def build_in_deeper_stack(client, frames):
         return build_in_deeper_stack(client, frames - 1) if frames else bytes(client.build_body())
@@ -127,6 +187,7 @@ def test_deep_nesting_passes_or_is_refused(form):
 
 
 @pytest.mark.parametrize("value", [b"[" * 100_000 + b"]" * 100_000, b"9" * 5000], ids=["depth", "digits"])
+@pytest.mark.usefixtures("either_parser")
 def test_a_limit_of_the_parser_hides_no_ticket(value):
     """vLLM ignores this header, and its Python may have higher limits."""
     request = make_mocked_request("POST", CHAT, {"Content-Encoding": "identity"})

@@ -21,16 +21,10 @@ from tests.support.waiting import scale, until
 from yrnode.injected.middleware import marks
 from yrnode.relay import body_analysis, child_process, json_body
 from yrnode.relay.access import Access
-from yrnode.relay.body_analysis import (
-    ALWAYS_LIGHT_BYTES,
-    MAX_LIGHT_BYTES,
-    MAX_LIGHT_VALUES,
-    BodyAnalyzer,
-    analyze_body,
-)
+from yrnode.relay.body_analysis import ALWAYS_LIGHT_BYTES, MAX_LIGHT_BYTES, BodyAnalyzer, analyze_body
 from yrnode.relay.child_process import run_in_child
 from yrnode.relay.errors import RelayError
-from yrnode.relay.json_body import MAX_VALUES, parse_body
+from yrnode.relay.json_body import MAX_LIGHT_VALUES, MAX_UNCOUNTED_BYTES, MAX_VALUES, parse_body
 from yrnode.relay.protocol.client_key import ClientKey
 
 CHAT = "/v1/chat/completions"
@@ -113,7 +107,11 @@ def test_a_form_has_no_values(monkeypatch):
         pytest.param(build_body(200_000), False, id="an agent, 200 kB"),
         pytest.param(build_body(2_000_000), False, id="an agent, 2 MB"),
         pytest.param(b"{}" + b" " * MAX_LIGHT_BYTES, True, id="many bytes"),
-        pytest.param(b'{"a":[%s0]}' % (b"0.1," * MAX_LIGHT_VALUES), True, id="many values"),
+        pytest.param(b'{"a":[%s0]}' % (b"0.1," * MAX_LIGHT_VALUES), False, id="many values that are not read"),
+        pytest.param(b'{"a":[%s0]}' % (b"0," * MAX_UNCOUNTED_BYTES), True, id="many values in many bytes"),
+        pytest.param(b'{"prompt":[[%s0]]}' % (b"0.1," * MAX_LIGHT_VALUES), True, id="many values in an item"),
+        pytest.param(b'{"messages":[%s0]}' % (b"{}," * MAX_LIGHT_VALUES), True, id="many items that are read"),
+        pytest.param(b'{"prompt":[1e999]}' + b" " * ALWAYS_LIGHT_BYTES, True, id="the slow parser for an item"),
         pytest.param(rb'{"a":"\ud800","vllm_xargs":{}}', False, id="slow, but small"),
         pytest.param(rb'{"a":"\ud800"}' + b" " * ALWAYS_LIGHT_BYTES, True, id="the slow parser"),
         pytest.param(b'{"a":1,"vllm_xargs":{}}' + b" " * ALWAYS_LIGHT_BYTES, True, id="the slow encoder"),

@@ -17,11 +17,11 @@ from aiohttp import web
 
 from yrnode.injected.middleware import cache_salts, marks
 from yrnode.relay.access import Access
-from yrnode.relay.cache_salt import choose_salt, insert_salt
+from yrnode.relay.cache_salt import choose_salt, format_salt, replace_salt
 from yrnode.relay.child_process import run_in_child
 from yrnode.relay.demand import Demand, read_demand, read_max_tokens
 from yrnode.relay.errors import RelayError
-from yrnode.relay.json_body import SlowBodyError, encode_body, estimate_values, parse_body
+from yrnode.relay.json_body import SlowBodyError, encode_body, parse_body
 from yrnode.relay.protocol.messages import RelaySettings
 from yrnode.relay.protocol.paths import is_inference
 from yrnode.relay.request_trace import is_test_request
@@ -29,8 +29,7 @@ from yrnode.relay.request_trace import is_test_request
 ALWAYS_LIGHT_BYTES = 1 << 18
 """Up to this size, the slowest known body takes about 0.1 s: it has floats that must be encoded again."""
 MAX_LIGHT_BYTES = 4 << 20
-MAX_LIGHT_VALUES = 100_000
-"""Within both limits, a body takes about as long, or raises SlowBodyError."""
+"""Up to this size, a body takes about as long, or raises SlowBodyError."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +64,7 @@ class BodyAnalyzer:
         """Return the analysis, or raise RelayError."""
         if len(body) <= ALWAYS_LIGHT_BYTES:
             return self._analyze(request, body, access)
-        if len(body) <= MAX_LIGHT_BYTES and estimate_values(body) <= MAX_LIGHT_VALUES:
+        if len(body) <= MAX_LIGHT_BYTES:
             with contextlib.suppress(SlowBodyError):
                 return self._analyze(request, body, access, may_be_slow=False)
         # Parsed values take several times the memory of their text, and are outside of `max_bytes`.
@@ -91,7 +90,12 @@ def analyze_body(
         raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
     api = marks.find_api(request.path)
     salt = choose_salt(access, fields)
-    demand = read_demand(request.method, request.rel_url.raw_path, fields, body, has_router=has_router, salt=salt)
+    path = request.rel_url.raw_path
+    try:
+        demand = read_demand(request.method, path, fields, body, has_router=has_router, salt=salt)
+    except RecursionError:
+        # The outline builds its items only now, on a deeper stack.
+        raise _create_depth_error() from None
     infers = is_inference(request.method, request.path)
     is_background = api == marks.RESPONSES and fields.get("background")
     may_repeat = infers and not (is_background or is_test_request(request))
@@ -116,7 +120,7 @@ def analyze_body(
         asks_for_usage_field=asks_for_usage_field,
         kept_bytes=kept_bytes,
         ending=ending,
-        takes_ticket=bool(prepared.open_arguments),
+        takes_ticket=prepared.takes_ticket,
     )
 
 
@@ -128,17 +132,25 @@ class _PreparedBody:
         self._original = body
         self._body = body
         self._fields = fields
-        self.open_arguments = b""
-        """The JSON text of `vllm_xargs` up to the ticket, which replaces the last brace. Empty without a ticket."""
+        self._added_fields = b""
+        """The JSON text that replaces the last brace, if any."""
+        self.takes_ticket = False
+        """Whether `_added_fields` stops within `vllm_xargs`, instead of closing the body."""
 
     def add_salt(self, salt: str) -> None:
         """Put the salt in place of the client's own. Raises RelayError."""
-        body = insert_salt(self._body, self._fields, salt)
+        has_own = cache_salts.FIELD in self._fields
         self._fields = self._fields | {cache_salts.FIELD: salt}
+        body = self._body.strip()
+        if _is_plain_object(body) and not has_own:
+            self._body = body
+            self._added_fields = b"," + format_salt(salt)
+            return
+        replaced = replace_salt(body, salt) if _is_plain_object(body) else None
         try:
-            self._body = body or self._encode(self._fields)
+            self._body = replaced or self._encode(self._fields)
         except RecursionError:
-            raise RelayError(400, "invalid_json", "the request body is nested too deeply") from None
+            raise _create_depth_error() from None
 
     def make_room_for_ticket(self, *, asks_for_usage_field: bool) -> None:
         """Make the body a JSON object in UTF-8 whose last field is `vllm_xargs`."""
@@ -147,13 +159,16 @@ class _PreparedBody:
         if not (others and isinstance(arguments, dict)):
             return
         body = self._body.strip()
-        if marks.ARGUMENTS in self._fields or not (body.startswith(b"{") and body.endswith(b"}")):
+        added_fields = self._added_fields
+        if marks.ARGUMENTS in self._fields or not _is_plain_object(body):
             body = self._encode(others)
+            added_fields = b""
         own_arguments = self._encode(arguments)[1:-1] + b"," if arguments else b""
         if asks_for_usage_field:
             own_arguments += b'"%s":1,' % marks.USAGE_FIELD.encode()
         self._body = body
-        self.open_arguments = b',"%s":{%s' % (marks.ARGUMENTS.encode(), own_arguments)
+        self._added_fields = b'%s,"%s":{%s' % (added_fields, marks.ARGUMENTS.encode(), own_arguments)
+        self.takes_ticket = True
 
     def _encode(self, fields: dict[str, Any]) -> bytes:
         if not self._may_be_slow:
@@ -162,12 +177,18 @@ class _PreparedBody:
 
     def find_change(self) -> tuple[int, bytes]:
         """Return how many of the client's bytes are kept, and the bytes that follow them."""
-        end = len(self._body) - len(b"}") if self.open_arguments else len(self._body)
+        end = len(self._body) - len(b"}") if self._added_fields else len(self._body)
+        ending = self._added_fields + b"}" if self._added_fields and not self.takes_ticket else self._added_fields
         if self._body is self._original:
-            return end, self.open_arguments
+            return end, ending
         before_last_brace = memoryview(self._original)[: max(0, self._original.rfind(b"}"))]
         kept = len(before_last_brace) if self._body.startswith(before_last_brace, 0, end) else 0
-        return kept, b"".join((memoryview(self._body)[kept:end], self.open_arguments))
+        return kept, b"".join((memoryview(self._body)[kept:end], ending))
+
+
+def _is_plain_object(body: bytes) -> bool:
+    """Return whether a JSON object has neither a BOM nor another encoding than UTF-8, nor spaces around it."""
+    return body.startswith(b"{") and body.endswith(b"}")
 
 
 def _parse_fields(request: web.Request, body: bytes, *, may_be_slow: bool) -> dict[str, Any]:
@@ -189,6 +210,10 @@ def _parse_fields(request: web.Request, body: bytes, *, may_be_slow: bool) -> di
     if _needs_json(request):
         raise RelayError(400, "invalid_json", f"the request body {problem}")
     return {}
+
+
+def _create_depth_error() -> RelayError:
+    return RelayError(400, "invalid_json", "the request body is nested too deeply")
 
 
 def _needs_json(request: web.Request) -> bool:

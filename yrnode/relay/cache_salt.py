@@ -29,19 +29,18 @@ def choose_salt(access: Access, fields: Mapping[str, Any]) -> str:
     return cache_salts.derive_salt(cache_id, own)
 
 
-def insert_salt(body: bytes, fields: Mapping[str, Any], salt: str) -> bytes | None:
-    """Return the JSON object with the salt as its only one, or None if that needs encoding it again.
+def format_salt(salt: str) -> bytes:
+    """Return the salt as a field of a JSON object."""
+    return b'%s:"%s"' % (_NAME, salt.encode())
+
+
+def replace_salt(body: bytes, salt: str) -> bytes | None:
+    """Return the body with this salt in place of its own, or None if that needs encoding it again.
 
     A second field would not do: parsers differ in which one counts, and some reject it.
     """
-    member = b'%s:"%s"' % (_NAME, salt.encode())
-    body = body.strip()
-    if not (body.startswith(b"{") and body.endswith(b"}")):
-        return None
-    if FIELD not in fields:
-        return b"".join((memoryview(body)[:-1], b",", member, b"}"))
     before, _, after = body.partition(_NAME)
     value = _PLAIN_VALUE.match(after)
     if value is None or _NAME in after or _ESCAPED_LETTER.search(body):
         return None
-    return b"".join((before, member, memoryview(after)[value.end() :]))
+    return b"".join((before, format_salt(salt), memoryview(after)[value.end() :]))

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any
+
+from yrnode.injected.middleware.outline import ARRAY
 
 PLAIN_PROMPT_LENGTH = 256
 """How many characters or token IDs are hashed of a prompt in which no chat turns are recognized."""
@@ -33,16 +36,16 @@ def hash_conversation(fields: Mapping[str, Any], salt: str = "") -> bytes | None
 def is_later_turn(fields: Mapping[str, Any]) -> bool:
     """Return whether the conversation has an earlier response, so that a rank probably has most of it cached."""
     messages = fields.get("messages") or fields.get("input")
-    if not isinstance(messages, list):
+    if not isinstance(messages, ARRAY):
         return False
-    rest = messages[len(_select_first_turn(messages)) :]
+    rest = islice(messages, len(_select_first_turn(messages)), None)
     return any(isinstance(message, dict) and message.get("role") not in _INSTRUCTION_ROLES for message in rest)
 
 
 def _list_beginning(fields: Mapping[str, Any]) -> Iterator[str]:
     yield from _list_texts(fields.get("system") or fields.get("instructions"))
     messages = fields.get("messages") or fields.get("input")
-    if isinstance(messages, list):
+    if isinstance(messages, ARRAY):
         for message in _select_first_turn(messages):
             yield from _list_texts(message.get("content"))
     elif isinstance(messages, str):
@@ -51,7 +54,7 @@ def _list_beginning(fields: Mapping[str, Any]) -> Iterator[str]:
         yield _cut_prompt(fields.get("prompt"))
 
 
-def _select_first_turn(messages: list[Any]) -> list[dict[str, Any]]:
+def _select_first_turn(messages: Sequence[Any]) -> Sequence[dict[str, Any]]:
     """Select the messages up to the user's last one before the assistant's first response.
 
     The user's first message is not enough, because agents begin every conversation with the same description of the
@@ -73,7 +76,7 @@ def _list_texts(content: object) -> Iterator[str]:
 
     Between turns, clients move `cache_control` and change a list into a string.
     """
-    for part in content if isinstance(content, list) else [content]:
+    for part in content if isinstance(content, ARRAY) else [content]:
         text = part.get("text") if isinstance(part, dict) else part
         if isinstance(text, str) and not text.startswith(_ATTRIBUTION):
             yield text
@@ -88,9 +91,9 @@ def _identify_media(media: object) -> str:
 
 def _cut_prompt(prompt: object) -> str:
     """Return the beginning of a completion's prompt: a text, token IDs, or a batch of either."""
-    if isinstance(prompt, list) and prompt and isinstance(prompt[0], str | list):
+    if isinstance(prompt, ARRAY) and prompt and isinstance(prompt[0], str | list):
         prompt = prompt[0]
-    if isinstance(prompt, list):
+    if isinstance(prompt, ARRAY):
         return " ".join(str(token) for token in prompt[:PLAIN_PROMPT_LENGTH] if isinstance(token, int))
     if not isinstance(prompt, str):
         return ""

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from yrnode.injected.middleware import marks
+from yrnode.injected.middleware.outline import ARRAY
 from yrnode.relay.conversation import hash_conversation, is_later_turn
 from yrnode.relay.protocol.paths import may_reach_engine
 from yrnode.relay.rank_choice import Target
@@ -94,8 +95,8 @@ def read_demand(
 ) -> Demand:
     """Return the `Demand` of a request.
 
-    `fields`: the parsed body, which is empty unless it is a JSON object. `has_router`: a router is behind the relay.
-    `salt`: that of the key's prefix cache.
+    `fields`: the body's outline, which is empty unless it is a JSON object.
+    `has_router`: a router is behind the relay. `salt`: that of the key's prefix cache.
     """
     prompts = _count_prompts(fields)
     transfer = fields.get("kv_transfer_params")
@@ -131,7 +132,7 @@ def _has_side_effects(path: str, fields: Mapping[str, Any]) -> bool:
     if not path.endswith(marks.RESPONSES):
         return bool(fields.get("kv_transfer_params"))
     tools = fields.get("tools")
-    kinds = [tool.get("type") for tool in tools if isinstance(tool, dict)] if isinstance(tools, list) else []
+    kinds = [tool.get("type") for tool in tools if isinstance(tool, dict)] if isinstance(tools, ARRAY) else []
     return any(map(fields.get, _STATE_FIELDS)) or any(kind in marks.SERVER_TOOLS for kind in kinds)
 
 
@@ -143,9 +144,11 @@ def _count_prompts(fields: Mapping[str, Any]) -> int:
 
 def _count_items(field: object) -> int:
     """Count the prompts in one field of the body. A list of tokens or of messages is a single prompt."""
-    if field is None or field == []:
+    if not isinstance(field, ARRAY):
+        return 0 if field is None else 1
+    if not field:
         return 0
-    return len(field) if isinstance(field, list) and isinstance(field[0], (str, list)) else 1
+    return len(field) if isinstance(field[0], (str, list)) else 1
 
 
 def _read_model(fields: Mapping[str, Any], body: bytes) -> str:
@@ -160,7 +163,7 @@ def _fits_vllm_router(path: str, fields: Mapping[str, Any]) -> bool:
     if any(name in fields and fields[name] is None for name in never_null):
         return False
     tools = fields.get("tools")
-    return not isinstance(tools, list) or all(map(_is_complete_tool, tools))
+    return not isinstance(tools, ARRAY) or all(map(_is_complete_tool, tools))
 
 
 def _is_complete_tool(tool: object) -> bool:

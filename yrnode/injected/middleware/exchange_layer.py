@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from collections.abc import Awaitable, Iterator
 
 from yrnode.injected.middleware import asgi, claims, handoffs, marks, sent_streams, switch
@@ -13,6 +12,7 @@ from yrnode.injected.middleware.client_errors import hook_handlers
 from yrnode.injected.middleware.decode import DecodeExchange
 from yrnode.injected.middleware.exchange import Exchange
 from yrnode.injected.middleware.handoffs import HandoffStage
+from yrnode.injected.middleware.outline import read_outline
 from yrnode.injected.middleware.prefill import PrefillExchange
 from yrnode.injected.middleware.stall_watch import StallWatch
 from yrnode.injected.middleware.stalls import NAME_HEADER
@@ -166,7 +166,7 @@ class ExchangeLayer:
 def _find_refusal(body: bytes) -> str:
     for name in _UNSUPPORTED_FIELDS:
         with contextlib.suppress(ValueError, RecursionError, AttributeError):
-            if f'"{name}"'.encode() in body and json.loads(body).get(name):
+            if f'"{name}"'.encode() in body and read_outline(body).get(name):
                 return f"{name} does not work with separate prefill and decode; remove it"
     return ""
 
@@ -174,7 +174,7 @@ def _find_refusal(body: bytes) -> str:
 def _is_plain_echo(path: str, body: bytes) -> bool:
     """Return whether this is a chat with `echo` that needs no prompt logprobs, which vLLM computes anyway."""
     with contextlib.suppress(ValueError, RecursionError, AttributeError):
-        if path.endswith(_CHAT_PATHS) and b'"echo"' in body and (fields := json.loads(body)).get("messages"):
+        if path.endswith(_CHAT_PATHS) and b'"echo"' in body and (fields := read_outline(body)).get("messages"):
             # The stream of a chat has only the logprobs of its output.
             shows_scores = fields.get("logprobs") and fields.get("stream") is not True
             return not shows_scores and fields.get("prompt_logprobs") is None

@@ -17,6 +17,7 @@ from typing import Any
 
 from yrnode.injected.middleware import marks, switch
 from yrnode.injected.middleware.handoffs import hash_prompt
+from yrnode.injected.middleware.outline import ARRAY
 from yrnode.injected.middleware.token_meter import TokenMeter
 
 _RANDOM_FIELD = re.compile(
@@ -201,7 +202,7 @@ def take_ticket(body: Any, api: str = marks.COMPLETIONS) -> StreamJournal | None
             return None
         can_replay = _can_replay_response(body) if api == marks.RESPONSES else _can_replay(body)
         journal = StreamJournal(earlier, is_marked=can_replay and bool(body.get("stream")))
-    except (ValueError, TypeError, LookupError, AttributeError):
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         return None
     body[marks.ARGUMENTS].pop(marks.GUARD, None)
     journal.asks_for_usage_field = marks.USAGE_FIELD in body[marks.ARGUMENTS]
@@ -210,7 +211,7 @@ def take_ticket(body: Any, api: str = marks.COMPLETIONS) -> StreamJournal | None
 
 def _can_replay(body: dict[str, Any]) -> bool:
     prompt = body.get("prompt")
-    is_batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
+    is_batch = isinstance(prompt, ARRAY) and len(prompt) > 1 and not isinstance(prompt[0], int)
     is_simple = all(body.get(key) is None or body[key] is False for key in _NOT_REPLAYED)
     return body.get("n") in (None, 1) and is_simple and not is_batch
 

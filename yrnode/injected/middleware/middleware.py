@@ -13,6 +13,7 @@ from yrnode.injected.middleware.client_errors import describe_client_error
 from yrnode.injected.middleware.exchange_layer import ExchangeLayer
 from yrnode.injected.middleware.handoffs import STAGE_HEADER
 from yrnode.injected.middleware.journal import StreamJournal, take_ticket
+from yrnode.injected.middleware.outline import read_outline
 from yrnode.injected.middleware.preemption import withhold_preempted
 from yrnode.injected.middleware.prefill import PrefillExchange
 from yrnode.injected.middleware.replay import CURRENT, Replay, hook_engine
@@ -93,7 +94,7 @@ class _ReplayLayer:
         if not has_steps and isinstance(CURRENT_EXCHANGE.get(), PrefillExchange):
             return None
         try:
-            body = json.loads(message["body"])
+            body = json.loads(message["body"]) if has_steps else read_outline(message["body"])
         except (ValueError, RecursionError):
             return None
         if self._engine is None and not switch.is_off():
