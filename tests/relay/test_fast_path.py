@@ -6,6 +6,7 @@ import json
 import random
 import re
 from collections import Counter
+from itertools import pairwise
 
 import aiohttp
 import pytest
@@ -28,16 +29,16 @@ WORDS = [f" {number}" for number in range(40)]
 
 @pytest.fixture
 def offers(monkeypatch):
-    """How often the fast path has written an event, and how often the client was too slow for that."""
+    """How often the fast path has written a read, and how often the client was too slow for that."""
     counts = Counter()
-    offer = RelayClient.offer_event
+    offer = RelayClient.offer_events
 
     def count(*args):
         is_written = offer(*args)
         counts[is_written] += 1
         return is_written
 
-    monkeypatch.setattr(RelayClient, "offer_event", count)
+    monkeypatch.setattr(RelayClient, "offer_events", count)
     monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
     return counts
 
@@ -97,6 +98,20 @@ async def test_splits_and_cuts_at_any_byte_of_the_connection_change_nothing(path
 def pause_between(chunks):
     for chunk in chunks:
         yield from (chunk, b"", b"")
+
+
+@pytest.mark.parametrize("path", FORMS)
+async def test_a_read_with_several_chunks_takes_the_fast_path(path, offers):
+    generator = random.Random(2)
+
+    def join_chunks(chunks):
+        starts = [*sorted(generator.sample(range(2, len(chunks), 2), len(chunks) // 4)), len(chunks)]
+        return pause_between(b"".join(chunks[start:end]) for start, end in pairwise([0, *starts]))
+
+    async with open_relay(WORDS, join_chunks) as url, aiohttp.ClientSession() as http:
+        for _ in range(10):
+            await assert_is_unbroken(await http.post(url + path, json=BODY), WORDS)
+    assert offers[True] > 20
 
 
 async def test_a_slow_client_is_left_to_the_general_path(offers):

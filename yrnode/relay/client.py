@@ -109,15 +109,16 @@ class RelayClient:
             self.is_complete = False
             await self.response.write(data)
 
-    def offer_event(self, event: bytes, step_mark: bytes) -> bool:
-        """Write one event straight to the client's socket unless that would wait. Return whether it was written."""
+    def offer_events(self, events: Sequence[bytes], step_marks: Sequence[bytes]) -> bool:
+        """Write events straight to the client's socket unless that would wait. Return whether they were written."""
         transport = self.request.transport
         if transport is None or transport.is_closing() or transport.get_write_buffer_size():
             return False
-        self.steps += b"," + step_mark
+        self.steps += b"," + b",".join(step_marks)
         self.writes += 1
-        self.events += 1
-        transport.write(b"%x\r\n%s\r\n" % (len(event), event))
+        self.events += len(events)
+        data = b"".join(events)
+        transport.write(b"%x\r\n%s\r\n" % (len(data), data))
         return True
 
     async def write_comment(self, cors_rules: Sequence[CorsRules]) -> None:

@@ -3,6 +3,8 @@
 Nearly every read is one HTTP chunk with one event and its step mark. Parsing it with aiohttp, and waking a task for
 it, costs about as much CPU time as all the rest. Every other read takes that general path, and so does any read while
 the client is slow. aiohttp does not notice a chunk that is missing as a whole.
+
+A process that lags gets several chunks in one read. They take the fast path too, or it would lag further.
 """
 
 from __future__ import annotations
@@ -59,13 +61,25 @@ class FastPath(asyncio.Protocol):
             self._transport.set_protocol(self._general)
 
     def data_received(self, data: bytes) -> None:
-        found = _USUAL_CHUNK.fullmatch(data)
-        if found and self.passed_bytes == self._content.total_bytes:
-            size, event, mark = found.groups()
-            is_whole_chunk = len(size) + int(size, 16) + _FRAME_BYTES == len(data)
-            if is_whole_chunk and self._client.offer_event(event, mark):
-                return
-        self._general.data_received(data)
+        if not (self.passed_bytes == self._content.total_bytes and self._forward(data)):
+            self._general.data_received(data)
+
+    def _forward(self, data: bytes) -> bool:
+        """Forward a read that consists of usual chunks, in one write. Return whether it was forwarded."""
+        events = []
+        steps = []
+        end = 0
+        while end < len(data):
+            found = _USUAL_CHUNK.match(data, end)
+            if found is None:
+                return False
+            size, event, step = found.groups()
+            end += len(size) + int(size, 16) + _FRAME_BYTES
+            if end != found.end():
+                return False
+            events.append(event)
+            steps.append(step)
+        return self._client.offer_events(events, steps)
 
     def eof_received(self) -> bool | None:
         return self._general.eof_received()
