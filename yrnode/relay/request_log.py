@@ -10,7 +10,7 @@ from collections import Counter
 from http import HTTPStatus
 from pathlib import Path
 
-from pydantic_core import to_json
+import msgspec
 
 from yrnode.relay.protocol.access_log import MISSED_KEY, MissedLines, append_lines
 from yrnode.relay.protocol.line_writer import LineWriter, open_output
@@ -73,7 +73,7 @@ class RequestLog:
             lines[0] = b'%s,"%s":%s}\n' % (
                 lines[0].removesuffix(b"}\n"),
                 MISSED_KEY.encode(),
-                to_json(tuple(earlier)),
+                msgspec.json.encode(tuple(earlier)),
             )
         is_written = False
         try:
@@ -126,7 +126,7 @@ def _encode_line(record: RequestRecord) -> bytes:
     for part in parts:
         part.duration_s = round(part.duration_s, TIME_DIGITS)
         part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
-    return to_json(record) + b"\n"
+    return msgspec.json.encode(record) + b"\n"
 
 
 def _describe_failure(record: RequestRecord) -> str:

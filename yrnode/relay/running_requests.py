@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pydantic_core import to_jsonable_python
+from msgspec import to_builtins
 
 from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.messages import RunningReport
@@ -51,7 +51,7 @@ def describe_running(traces: Collection[RequestTrace]) -> RunningReport:
         groups.add(record.attempts[-1].group if record.attempts else "")
         if _is_compared(record):
             sampler.add(trace.copy_record())
-    samples = [RecordSample(count=len(records), records=to_jsonable_python(records)) for records in silent.values()]
+    samples = [RecordSample(count=len(records), records=to_builtins(records)) for records in silent.values()]
     return RunningReport(groups=sorted(groups), compared=sampler.take_samples(), silent=samples)
 
 
@@ -67,5 +67,6 @@ def _copy_with_age(trace: RequestTrace) -> RequestRecord:
 
 
 def _is_compared(record: RequestRecord) -> bool:
-    has_failed = any(attempt.outcome in _FAILURES for attempt in record.attempts)
-    return has_failed and record.attempts[-1].outcome == CANCELLED
+    """Return whether an attempt runs after one that a rank has rejected or failed."""
+    is_repeated = len(record.attempts) > 1 and record.attempts[-1].outcome == CANCELLED
+    return is_repeated and any(attempt.outcome in _FAILURES for attempt in record.attempts)

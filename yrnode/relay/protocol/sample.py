@@ -6,7 +6,7 @@ import random
 from collections import defaultdict
 from typing import Any, TypedDict
 
-from pydantic_core import to_jsonable_python
+from msgspec import to_builtins
 
 from yrnode.relay.protocol.request_record import RequestRecord
 
@@ -51,7 +51,7 @@ class _Reservoir:
 
     def take(self) -> RecordSample:
         # `asdict` would cost a tenth of the CPU time of a request.
-        sample = RecordSample(count=self.count, records=to_jsonable_python(self._records))
+        sample = RecordSample(count=self.count, records=to_builtins(self._records))
         self.count = 0
         self._records = []
         return sample
