@@ -15,6 +15,8 @@ ROUTER_RELEASE := vllm-router==0.1.17
 AGENT_RELEASES := @anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.4 opencode-ai@1.19.5
 MOONCAKE_RELEASE := mooncake-transfer-engine-non-cuda==0.3.13.post1
 VERSIONS := .versions
+# The release beside which the relay's cost is measured.
+PEER_ROUTER := $(VERSIONS)/vllm-router-0.2.0
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
 # An etcd in PATH comes before Debian's, and yrnode takes that of the wheel last.
 export PATH := $(PATH):$(CURDIR)/$(VENV)/etcd/usr/bin
@@ -243,13 +245,17 @@ else ifeq ($(ONLY),commands)
 bench: $(VENV)/.dev etcd
 	@$(PY) -m bench.commands $(ARGS)
 else ifeq ($(ONLY),relay)
-# The cost of a chunk, beside vllm-router and the sample proxy.
-bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
-	@$(PY) -m bench.relay $(ROUTER)/bin/vllm-router $(dir $(NEWEST_LAB))
+# The cost of a chunk and of a request, beside vllm-router and nginx. `ARGS=--help` lists the options.
+bench: $(VENV)/.dev parts $(PEER_ROUTER)/.done
+	@$(PY) -m bench.relay $(PEER_ROUTER)/bin/vllm-router $(PARTS)/../sbin/nginx $(ARGS)
+else ifeq ($(ONLY),marks)
+# What the marks cost a rank's API server, with a short and a long prompt.
+bench: $(VENV)/.dev etcd $(NEWEST_LAB)
+	@$(PY) -m bench.marks_cost $(lastword $(RELEASES)) $(ARGS)
 else ifeq ($(ONLY),bodies)
-# The cost of a large request, beside vllm-router and nginx.
-bench: $(VENV)/.dev parts $(ROUTER)/bin/vllm-router
-	@$(PY) -m bench.bodies $(ROUTER)/bin/vllm-router $(PARTS)/../sbin/nginx $(ARGS)
+# Whether the relay's memory grows with large requests.
+bench: $(VENV)/.dev
+	@$(PY) -m bench.bodies
 else ifeq ($(ONLY),pauses)
 # How long a single request body pauses another stream.
 bench: $(VENV)/.dev

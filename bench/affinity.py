@@ -15,7 +15,7 @@ from functools import partial
 
 import aiohttp
 
-from bench.relay import run_program
+from bench.proxies import run_program
 from tests.support import vllm
 from tests.support.ports import allocate_ports
 from tests.support.relay import open_client

@@ -7,6 +7,7 @@ import functools
 import inspect
 import json
 import random
+from collections.abc import Iterable
 from typing import Any
 
 TOOLS = 24
@@ -31,6 +32,11 @@ def build_body(size: int, *, is_ascii: bool = False) -> bytes:
         messages += turn
         length += len(encode(turn).encode())
     return encode(body).encode()
+
+
+def vary_bodies(bodies: Iterable[bytes]) -> Iterable[bytes]:
+    """Make each body a conversation of its own, so that a table by request or by conversation would grow."""
+    return (body.replace(b"Read a file", b"%011x" % random.getrandbits(44), 1) for body in bodies)
 
 
 def _build_tool(number: int) -> dict[str, Any]:

@@ -1,15 +1,23 @@
-"""What the marks cost a real API server: the same streams with and without a ticket, in turns."""
+"""`make bench ONLY=marks`: what the marks cost a real API server, which gets streams with and without a ticket."""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
+import json
 import statistics
+import sys
+import tempfile
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import psutil
 
+from bench.agent_bodies import build_body
+from bench.proxies import read_own_cpu_s, report_ratio
 from tests.support import recited
 from tests.support.ascend import RANK_ENV, create_lab
 from tests.support.ascend_cluster import build_group
@@ -18,49 +26,86 @@ from tests.support.relayed_node import relayed
 from tests.support.streams import CHAT, MESSAGES, RESPONSES
 from yrnode.injected.middleware import marks
 
-STREAMS = 32
 TOKENS = 150
 ROUNDS = 7
-_CHAT = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": TOKENS}
-_BODIES = {CHAT: _CHAT, MESSAGES: _CHAT, RESPONSES: {"input": "Hello", "max_output_tokens": TOKENS}}
+MAX_CPU_RATIO = 1.1
+LONG_PROMPT_BYTES = 200_000
+MAX_MODEL_LENGTH = 1 << 18
 
 
-async def measure_round(http: aiohttp.ClientSession, url: str, body: dict[str, Any], server: psutil.Process) -> float:
-    """Return the server's CPU time for one event, in µs."""
+@dataclass(frozen=True)
+class StreamCase:
+    path: str
+    prompt: dict[str, Any]
+    streams: int
 
-    async def count_events() -> int:
-        async with http.post(url, json={"model": "tiny", "stream": True, **body}, raise_for_status=True) as answer:
+
+def create_cases() -> dict[str, StreamCase]:
+    chat = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": TOKENS}
+    conversation = json.loads(build_body(LONG_PROMPT_BYTES))["messages"]
+    return {
+        CHAT: StreamCase(CHAT, chat, 32),
+        MESSAGES: StreamCase(MESSAGES, chat, 32),
+        RESPONSES: StreamCase(RESPONSES, {"input": "Hello", "max_output_tokens": TOKENS}, 32),
+        f"{CHAT}, {LONG_PROMPT_BYTES // 1000} kB": StreamCase(CHAT, chat | {"messages": conversation}, 2),
+    }
+
+
+async def measure_round(
+    http: aiohttp.ClientSession, url: str, body: dict[str, Any], streams: int, server: psutil.Process
+) -> float:
+    """Return the server's CPU time for one request, in ms."""
+
+    async def read_stream() -> None:
+        async with http.post(url, json={"model": "tiny", "stream": True, **body}) as answer:
             stream = await answer.read()
+        assert answer.ok, stream
         assert (marks.format_mark(marks.END) in stream) == marks.has_ticket(body), stream[-300:]
-        return stream.count(b"data: {")
 
-    before_s = sum(server.cpu_times()[:2])
-    events = await asyncio.gather(*(count_events() for _ in range(STREAMS)))
-    return 1e6 * (sum(server.cpu_times()[:2]) - before_s) / sum(events)
+    before_s = read_own_cpu_s(server)
+    await asyncio.gather(*(read_stream() for _ in range(streams)))
+    return 1000 * (read_own_cpu_s(server) - before_s) / streams
 
 
-async def compare_apis(url: str, server: psutil.Process) -> float:
-    """Print a row for each API, and return the largest share that the marks add."""
-    print("\n| API server | µs an event | with marks | added, median of the rounds | least, most |")
+async def compare_cases(url: str, server: psutil.Process, rounds: int) -> float:
+    """Print a row for each case, and return the largest share that the marks add."""
+    print("| API server | ms a request | with marks | added, median of the rounds | least, most |")
     print("|---" * 5 + "|")
     medians = []
     async with open_client() as http:
-        for path, body in _BODIES.items():
-            pair = body, {**body, marks.ARGUMENTS: marks.create_ticket()}
-            # The first requests of an API build its schemas.
-            await measure_round(http, url + path, body, server)
-            rounds = [[await measure_round(http, url + path, each, server) for each in pair] for _ in range(ROUNDS)]
-            added = [marked / plain - 1 for plain, marked in rounds]
+        for name, case in create_cases().items():
+            measure = partial(measure_round, http, url + case.path, streams=case.streams, server=server)
+            pair = case.prompt, {**case.prompt, marks.ARGUMENTS: marks.create_ticket()}
+            # The first requests of an API build its schemas, and fill the prefix cache.
+            await measure(case.prompt)
+            costs = [[await measure(body) for body in pair] for _ in range(rounds)]
+            added = [marked / plain - 1 for plain, marked in costs]
             medians.append(statistics.median(added))
-            times = " | ".join(f"{statistics.median(column):.0f}" for column in zip(*rounds, strict=True))
-            print(f"| {path} | {times} | {medians[-1]:.1%} | {min(added):.1%}, {max(added):.1%} |", flush=True)
+            times = " | ".join(f"{statistics.median(column):.1f}" for column in zip(*costs, strict=True))
+            print(f"| {name} | {times} | {medians[-1]:.1%} | {min(added):.1%}, {max(added):.1%} |", flush=True)
     return max(medians)
 
 
-async def measure_marks(release: str, directory: Path) -> float:
-    """Start one rank of the lab, and return the same as `compare_apis`."""
+async def measure_marks(release: str, directory: Path, rounds: int) -> float:
+    """Start one rank of the lab, and return the same as `compare_cases`."""
     lab = create_lab(release, directory)
-    group = build_group(lab, {}, args=recited.PARSERS, env=RANK_ENV | lab.quick_env)
+    group = build_group(
+        lab, {}, args=recited.PARSERS | {"max-model-len": MAX_MODEL_LENGTH}, env=RANK_ENV | lab.quick_env
+    )
     with relayed({"serve": group}, programs={"vllm": str(lab.vllm), "python": str(lab.python)}) as node:
         node.wait_for_state()
-        return await compare_apis(node.get_rank_url("serve"), psutil.Process(node.pids()["rank/serve/0"]))
+        return await compare_cases(node.get_rank_url("serve"), psutil.Process(node.pids()["rank/serve/0"]), rounds)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="make bench ONLY=marks")
+    parser.add_argument("release")
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory:
+        share = asyncio.run(measure_marks(args.release, Path(directory), args.rounds))
+    return 0 if report_ratio("CPU time of the API server, with / without marks", 1 + share, MAX_CPU_RATIO) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

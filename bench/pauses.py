@@ -22,12 +22,12 @@ from itertools import pairwise
 from aiohttp import web
 
 from bench.agent_bodies import build_body
-from bench.bodies import PATH, answer_as_rank, report_ratio
-from bench.relay import announce_rank, build_earlier_command, run_program
+from bench.proxies import PATH, announce_rank, build_earlier_command, report_ratio, run_program
+from bench.request_cost import answer_as_rank
 from tests.support.relay import accepts_connections, build_command, create_settings, open_client
 from tests.support.waiting import until
-from yrnode.relay.body_analysis import ALWAYS_LIGHT_BYTES, MAX_LIGHT_BYTES, MAX_LIGHT_VALUES
-from yrnode.relay.json_body import MAX_VALUES
+from yrnode.relay.body_analysis import ALWAYS_LIGHT_BYTES, MAX_LIGHT_BYTES
+from yrnode.relay.json_body import MAX_LIGHT_VALUES, MAX_UNCOUNTED_BYTES, MAX_VALUES
 
 MAX_PAUSE_S = 0.3
 TICK_S = 0.01
@@ -56,12 +56,22 @@ def build_list(item: bytes, count: int, last_fields: bytes = b'"n":1') -> bytes:
     return build_chat(b"[%s]" % b",".join([item] * count), last_fields)
 
 
+def build_messages(count: int) -> bytes:
+    """Return a body whose outline builds every item on its own, and is then encoded again."""
+    return b'{"model":"demo","messages":[%s],"vllm_xargs":{}}' % b",".join([b"{}"] * count)
+
+
 def build_text(unit: bytes, last_fields: bytes = b'"n":1') -> bytes:
     return build_chat(b'"%s"' % (unit * (FULL_BYTES // len(unit))), last_fields)
 
 
 def build_names() -> bytes:
     return build_chat(b"{%s}" % b",".join(b'"%d":0' % number for number in range(MOST_VALUES // 2)))
+
+
+def build_uncounted_lists() -> bytes:
+    lists = b",".join([b"[[[[]]]]"] * ((MAX_UNCOUNTED_BYTES - SPARE) // 9))
+    return build_chat(b'"a"', b'"metadata":{"a":[%s]}' % lists)
 
 
 def build_images() -> bytes:
@@ -89,8 +99,12 @@ CASES = {
     "small, with floats, encoded again": BodyCase(
         partial(build_list, SLOW_FLOAT, (ALWAYS_LIGHT_BYTES - SPARE) // 7, SLOW_FIELDS)
     ),
+    "small, with only empty messages": BodyCase(partial(build_messages, (ALWAYS_LIGHT_BYTES - SPARE) // 3)),
+    "the most lists that are not counted": BodyCase(build_uncounted_lists),
+    "the most items that are not counted": BodyCase(partial(build_messages, (MAX_UNCOUNTED_BYTES - SPARE) // 3)),
     "the largest that the event loop parses": BodyCase(build_slowest_light),
     "the most empty objects": BodyCase(partial(build_list, b"{}", MOST_VALUES // 2)),
+    "the most empty messages": BodyCase(partial(build_messages, MOST_VALUES // 2)),
     "the most field names": BodyCase(build_names),
     "the most floats, encoded again": BodyCase(partial(build_list, SLOW_FLOAT, MOST_VALUES, SLOW_FIELDS)),
     "long integers, encoded again": BodyCase(partial(build_list, b"9" * 4000, FULL_BYTES // 4001, SLOW_FIELDS)),

@@ -1,225 +1,193 @@
-"""`make bench ONLY=relay`: what a chunk costs in the relay and in the routers, and its mark in the rank.
+"""`make bench ONLY=relay`: what a chunk and a request cost in the relay, in vllm-router and in nginx.
 
-One process plays the rank and the clients, so each chunk has its time of sending on the same clock.
+The proxies take turns, so a change of the host's speed affects all. A ratio is the median of those within each round.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
+import gc
 import json
 import resource
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, fields
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import aiohttp
-import psutil
-from aiohttp import web
-
-from bench.marks_cost import measure_marks
-from tests.support.ascend import PROXY
-from tests.support.ports import allocate_ports
-from tests.support.relay import build_command, create_settings, create_state
-from tests.support.releases import build_release
+from bench.agent_bodies import build_body
+from bench.bare_http import TIMEOUT_S, MockRank, RankConnection, connect_clients, run_mock_rank, send_bodies
+from bench.proxies import MeasuredProxy, read_checkout, report_ratio, run_nginx, run_relay, run_vllm_router
 from tests.support.waiting import until
-from yrnode.injected.middleware import marks
-from yrnode.programs.relay.program import ALLOCATOR
-from yrnode.programs.router.relay_health import exchange_state
-from yrnode.relay.protocol.messages import RelaySettings
 
-LOADS = {10: 0.02, 1000: 0.5}
-"""By the number of streams, the seconds between two chunks of one."""
-RAMP_S = 10.0
-WINDOW_S = 8.0
-REST_S = 8.0
-MAX_CPU_RATIO = 1.5
-MAX_SHARE_OF_MARKS = 0.1
-EARLIER = "relay of 0.3.0"
-EARLIER_COMMIT = "2ac813c2"
-PROMPT = "word " * 800
-_CHUNK = (
-    b'data: {"id":"chatcmpl-8c1f0a2b","object":"chat.completion.chunk","created":1790000000,"model":"demo","choices":'
-    b'[{"index":0,"delta":{"content":"@%f@"},"logprobs":null,"finish_reason":null,"token_ids":null}]}\n\n'
-)
+RELAY = "relay"
+PEER = "vllm-router"
+ROUNDS = 7
+STREAMS = 1000
+STREAMS_PER_BATCH = 50
+FIRST_STEPS = 10
+"""The steps that are not measured, because the first events of a stream do not take the relay's fast path."""
+MEASURED_S = 2
+SMALL_REQUESTS = 1500
+SMALL_CLIENTS = 16
+LARGE_BYTES_PER_ROUND = 60_000_000
+LARGE_CLIENTS = 4
+CPU = "CPU time, µs"
+MEDIAN_DELAY = "median delay, ms"
+LONG_DELAY = "99th percentile of the delay, ms"
+MEMORY = "memory, MB"
+CHUNK_TARGETS = {CPU: 1.2, LONG_DELAY: 2, MEMORY: 0.65}
+
+Figures = dict[str, float]
 
 
 @dataclass(frozen=True)
-class Cost:
-    chunk_us: float
-    busy_mb: float
+class Load:
+    measure: Callable[[MockRank, MeasuredProxy], Awaitable[Figures]]
+    targets: Figures
+    """The highest ratios of the relay's figures to those of vllm-router."""
 
 
-class Streams:
-    def __init__(self) -> None:
-        self.period_s = 0.0
-        """0 ends them."""
-        self.open = 0
-        self.delays: list[float] = []
-
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        body = json.loads(await request.read() or "{}")
-        # vllm-router first sends the body to a route that renders the prompt.
-        if not (body.get("stream") and request.path.endswith("/completions")):
-            return web.json_response({"choices": [], "data": []})
-        is_marked = marks.has_ticket(body)
-        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-        await response.prepare(request)
-        await response.write(is_marked * marks.format_mark(marks.BEGIN, b"serve"))
-        self.open += 1
-        while self.period_s:
-            await response.write(_CHUNK % time.monotonic() + is_marked * marks.format_mark(b"[3735928559,[[15163]]]"))
-            await asyncio.sleep(self.period_s)
-        await response.write(is_marked * marks.format_mark(marks.END) + marks.DONE + b"\n\n")
-        return response
-
-    async def read(self, http: aiohttp.ClientSession, port: int, after_s: float) -> None:
-        await asyncio.sleep(after_s)
-        body = {"model": "demo", "stream": True, "messages": [{"role": "user", "content": PROMPT}]}
-        async with http.post(f"http://127.0.0.1:{port}/v1/chat/completions", json=body) as answer:
-            answer.raise_for_status()
-            async for line in answer.content:
-                if b"@" in line:
-                    self.delays.append(time.monotonic() - float(line.split(b"@")[1]))
+def build_chat(number: int, words: int, *, is_stream: bool) -> bytes:
+    messages = [{"role": "user", "content": f"{number:08} " + "word " * words}]
+    return json.dumps({"model": "demo", "messages": messages, "stream": is_stream}, separators=(",", ":")).encode()
 
 
-@contextlib.contextmanager
-def run_program(argv: Sequence[str]) -> Iterator[psutil.Process]:
-    process = psutil.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    try:
-        yield process
-    finally:
-        for each in (*process.children(recursive=True), process):
-            # The relay ends its other processes as soon as one is killed.
-            with contextlib.suppress(psutil.NoSuchProcess):
-                each.kill()
-        process.wait()
+async def send_steps(streams: Sequence[RankConnection], steps: int, step_ms: int) -> None:
+    """Send one event on each stream in each step, spread evenly over its milliseconds."""
+    began_at = time.monotonic()
+    for tick in range(steps * step_ms):
+        for stream in streams[tick % step_ms :: step_ms]:
+            stream.send_event()
+        await asyncio.sleep(began_at + (tick + 1) / 1000 - time.monotonic())
 
 
-def read_use(process: psutil.Process) -> tuple[float, float]:
-    """CPU seconds, also of ended children, and proportional memory in MB."""
-    tree = process, *process.children(recursive=True)
-    return sum(sum(p.cpu_times()[:4]) for p in tree), sum(p.memory_full_info().pss for p in tree) / 1e6
+async def measure_chunks(tokens_per_s: int, rank: MockRank, proxy: MeasuredProxy) -> Figures:
+    async def deliver_steps(steps: int) -> list[float]:
+        for client in clients:
+            client.delays_s.clear()
+        await send_steps(rank.streams, steps, 1000 // tokens_per_s)
+        await until(lambda: all(len(client.delays_s) == steps for client in clients))
+        return [delay_s for client in clients for delay_s in client.delays_s]
+
+    rank.holds_streams = True
+    rank.streams = []
+    async with connect_clients(proxy, STREAMS) as clients:
+        responses = []
+        for number, client in enumerate(clients, start=1):
+            responses.append(client.send(build_chat(number, 800, is_stream=True)))
+            if number % STREAMS_PER_BATCH == 0:
+                await until(lambda: len(rank.streams) == len(responses), 10, lambda: f"{len(rank.streams)} streams")
+        for _ in range(FIRST_STEPS):
+            await deliver_steps(1)
+        before_s = proxy.read_cpu_s()
+        delays_s = await deliver_steps(MEASURED_S * tokens_per_s)
+        used_s = proxy.read_cpu_s() - before_s
+        used_mb = proxy.read_mb()
+        for stream in rank.streams:
+            stream.end_stream()
+        await asyncio.wait_for(asyncio.gather(*responses), TIMEOUT_S)
+    percentiles = statistics.quantiles(delays_s, n=100)
+    return {
+        CPU: 1e6 * used_s / len(delays_s),
+        MEDIAN_DELAY: 1000 * percentiles[49],
+        LONG_DELAY: 1000 * percentiles[98],
+        MEMORY: used_mb,
+    }
 
 
-async def measure(streams: Streams, name: str, port: int, process: psutil.Process, count: int) -> Cost:
-    streams.period_s, streams.open = LOADS[count], 0
-    _, idle_mb = read_use(process)
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
-        reading = asyncio.gather(*(streams.read(http, port, n * 1.07 * RAMP_S / max(LOADS)) for n in range(count)))
-        await until(lambda: streams.open == count, 240, lambda: f"{name} has {streams.open} streams")
-        await asyncio.sleep(2)
-        before_s, _ = read_use(process)
-        streams.delays = []
-        await asyncio.sleep(WINDOW_S)
-        after_s, busy_mb = read_use(process)
-        delays = list(streams.delays)
-        streams.period_s = 0.0
-        await reading
-    await asyncio.sleep(REST_S * (count == max(LOADS)))
-    cpu_us = 1e6 * (after_s - before_s) / len(delays)
-    times = " | ".join(f"{1000 * statistics.quantiles(delays, n=100)[at]:.2f}" for at in (49, 98))
-    memory = f"{idle_mb:.0f}, {busy_mb:.0f}, {read_use(process)[1]:.0f}"
-    print(f"| {name} | {count} | {len(delays) / WINDOW_S:.0f} | {cpu_us:.0f} | {times} | {memory} |", flush=True)
-    return Cost(cpu_us, busy_mb)
+async def measure_requests(bodies: Sequence[bytes], parallel: int, rank: MockRank, proxy: MeasuredProxy) -> Figures:
+    rank.holds_streams = False
+    async with connect_clients(proxy, parallel) as clients:
+        await send_bodies(clients, bodies[: 2 * parallel])
+        before_s = proxy.read_cpu_s()
+        await send_bodies(clients, bodies)
+        return {CPU: 1e6 * (proxy.read_cpu_s() - before_s) / len(bodies)}
 
 
-async def is_listening(port: int) -> bool:
-    with contextlib.suppress(aiohttp.ClientError):
-        async with aiohttp.request("GET", f"http://127.0.0.1:{port}/health"):
-            return True
-    return False
+def create_large_load(size: int, targets: Figures) -> Load:
+    bodies = [build_body(size), build_body(size, is_ascii=True)] * (LARGE_BYTES_PER_ROUND // size // 2)
+    return Load(partial(measure_requests, bodies, LARGE_CLIENTS), targets)
 
 
-def build_earlier_command(settings: RelaySettings, commit: str) -> list[str]:
-    programs = build_release(commit)
-    return build_relay_command(settings, programs / "python", programs.parent / "source")
+def create_loads() -> dict[str, Load]:
+    small = [build_chat(number, 200, is_stream=False) for number in range(SMALL_REQUESTS)]
+    return {
+        "chunk": Load(partial(measure_chunks, 25), CHUNK_TARGETS),
+        "slow-chunk": Load(partial(measure_chunks, 10), CHUNK_TARGETS),
+        "1kB": Load(partial(measure_requests, small, SMALL_CLIENTS), {CPU: 4}),
+        "200kB": create_large_load(200_000, {CPU: 0.7}),
+        "600kB": create_large_load(600_000, {CPU: 0.5}),
+        "2MB": create_large_load(2_000_000, {}),
+    }
 
 
-def build_relay_command(settings: RelaySettings, python: Path, source: Path) -> list[str]:
-    """Return the command of another relay. It leaves out the settings at their default, which 0.3.0 lacks."""
-    defaults = {field.name: field.default for field in fields(settings)}
-    known = {name: value for name, value in asdict(settings).items() if value != defaults[name]}
-    variables = map("=".join, {**ALLOCATOR, "PYTHONPATH": ""}.items())
-    script = source / "yrnode/relay/__main__.py"
-    return ["env", *variables, str(python), "-s", str(script), json.dumps(known)]
+async def run_rounds(load: Load, args: argparse.Namespace) -> dict[str, list[Figures]]:
+    """Return each proxy's figures in each round. The proxies are new, so that no other load affects their memory."""
+    async with run_mock_rank() as rank, contextlib.AsyncExitStack() as running:
+        programs = {
+            RELAY: run_relay(rank.url),
+            PEER: run_vllm_router(rank.url, args.vllm_router),
+            "nginx": run_nginx(rank.url, args.nginx),
+        }
+        if args.variants:
+            programs[f"{RELAY}, TLS"] = run_relay(rank.url, has_tls=True)
+            programs[f"{PEER}, round_robin"] = run_vllm_router(rank.url, args.vllm_router, "--policy=round_robin")
+        for checkout in args.baseline:
+            programs[checkout.name] = run_relay(rank.url, read_checkout(checkout))
+        proxies = {name: await running.enter_async_context(program) for name, program in programs.items()}
+        rounds: dict[str, list[Figures]] = {name: [] for name in proxies}
+        for number in range(args.rounds):
+            for name in reversed(proxies) if number % 2 else proxies:
+                rounds[name].append(await load.measure(rank, proxies[name]))
+                gc.collect()
+    return rounds
 
 
-async def announce_rank(settings: RelaySettings, url: str, **further: object) -> None:
-    """Send what the daemon sends with `router.kind: relay`."""
-    state = create_state(groups=["serve"], is_complete=True)
-    routes = {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [{"url": url, "group": "serve"}]}
-    await exchange_state(settings.list_sockets()[0], state | routes | further)
+def report_load(title: str, load: Load, rounds: dict[str, list[Figures]]) -> bool:
+    """Print each figure with its ratio to vllm-router's and the ratio's range. Return whether the targets are met."""
 
+    def list_ratios(name: str, figure: str) -> list[float]:
+        return [own[figure] / peer[figure] for own, peer in zip(rounds[name], rounds[PEER], strict=True)]
 
-async def measure_programs(vllm_router: str, lab: Path, directory: str) -> dict[str, Cost]:
-    """Print a row for each program and load, and return the costs at the highest load."""
-    streams = Streams()
-    app = web.Application()
-    app.router.add_route("*", "/{path:.*}", streams.answer)
-    runner = web.AppRunner(app, access_log=None)
-    await runner.setup()
-    rank = allocate_ports(6)
-    await web.TCPSite(runner, "127.0.0.1", rank, backlog=4096).start()
-    url = f"http://127.0.0.1:{rank}"
-    servers = [
-        f"--{role}-{flag}" for role in ("prefiller", "decoder") for flag in ("hosts=127.0.0.1", f"ports={rank}")
+    def format_cell(name: str, figure: str) -> str:
+        value = statistics.median(figures[figure] for figures in rounds[name])
+        ratios = list_ratios(name, figure)
+        return f"{value:.2f}: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+    columns = list(rounds[PEER][0])
+    print(f"\n| {title} | {' | '.join(columns)} |\n|---{'|---' * len(columns)}|")
+    for name in rounds:
+        print(f"| {name} | {' | '.join(format_cell(name, figure) for figure in columns)} |")
+    results = [
+        report_ratio(f"{figure}, {RELAY} / {PEER}", statistics.median(list_ratios(RELAY, figure)), target)
+        for figure, target in load.targets.items()
     ]
-    relay = create_settings("", directory, port=rank + 1)
-    programs = {
-        "nothing": ["sleep", "600"],
-        "relay": build_command(relay),
-        "vllm-router": [
-            vllm_router,
-            "--host=127.0.0.1",
-            f"--port={rank + 2}",
-            f"--worker-urls={url}",
-            f"--prometheus-port={rank + 5}",
-        ],
-        "sample proxy": [
-            str(lab / "bin/python"),
-            str(lab / PROXY),
-            "--host=127.0.0.1",
-            f"--port={rank + 3}",
-            *servers,
-        ],
-        EARLIER: build_earlier_command(create_settings(url, directory, port=rank + 4), EARLIER_COMMIT),
-    }
-    costs = {}
-    print("| through | streams | chunks/s | CPU, µs a chunk | delay, median ms | 99 % | MB before, during, after |")
-    print("|---" * 7 + "|")
-    for port, (name, argv) in enumerate(programs.items(), rank):
-        with run_program(argv) as process:
-            await until(partial(is_listening, port))
-            if name == "relay":
-                await announce_rank(relay, url)
-            for count in sorted(LOADS):
-                costs[name] = await measure(streams, name, port, process, count)
-    await runner.cleanup()
-    return costs
+    return all(results)
 
 
-async def main(vllm_router: str, lab: Path, directory: str) -> None:
-    costs = await measure_programs(vllm_router, lab, directory)
-    share_of_marks = await measure_marks(lab.name, Path(directory, "lab"))
-    relay = costs["relay"]
-    figures = {
-        "CPU time for a chunk, relay / vllm-router": (relay.chunk_us / costs["vllm-router"].chunk_us, MAX_CPU_RATIO),
-        "CPU time of the API server, with / without marks": (1 + share_of_marks, 1 + MAX_SHARE_OF_MARKS),
-        f"memory for {max(LOADS)} streams, relay / {EARLIER}": (relay.busy_mb / costs[EARLIER].busy_mb, 1.0),
-    }
-    print()
-    for name, (ratio, limit) in figures.items():
-        print(f"{name}: {ratio:.2f}, at most {limit:.2f}: {'met' if ratio <= limit else 'MISSED'}")
+def main() -> int:
+    loads = create_loads()
+    parser = argparse.ArgumentParser(prog="make bench ONLY=relay")
+    parser.add_argument("vllm_router")
+    parser.add_argument("nginx")
+    parser.add_argument("--only", nargs="+", choices=loads, default=loads)
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument("--variants", action="store_true", help="add the relay with TLS, and the policy round_robin")
+    parser.add_argument("--baseline", type=Path, nargs="+", default=(), help="add checkouts, each with its .venv")
+    args = parser.parse_args()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    # A collection in this process would count as a delay of the proxy.
+    gc.disable()
+    has_sha = {"sha_ni", "sha2"} & set(Path("/proc/cpuinfo").read_text().split())
+    print(f"The cores have {'' if has_sha else 'no '}SHA instructions.")
+    results = [report_load(name, loads[name], asyncio.run(run_rounds(loads[name], args))) for name in args.only]
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with tempfile.TemporaryDirectory() as run_dir:
-        asyncio.run(main(sys.argv[1], Path(sys.argv[2]), run_dir))
+    sys.exit(main())

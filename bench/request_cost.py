@@ -13,28 +13,30 @@ import itertools
 import json
 import statistics
 import sys
-import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
 import aiohttp
-import psutil
 from aiohttp import web
 
-from bench.agent_bodies import build_body
-from bench.bodies import PATH, report_ratio, vary_bodies
-from bench.relay import Streams, build_relay_command, run_program
+from bench.agent_bodies import build_body, vary_bodies
+from bench.proxies import (
+    KEY,
+    NAMED_KEYS,
+    PATH,
+    REPORT_PERIOD_S,
+    Baseline,
+    MeasuredProxy,
+    read_checkout,
+    report_ratio,
+    run_relay,
+)
 from tests.support.access_log import read_access_log
-from tests.support.relay import accepts_connections, build_command, create_settings, create_state
 from tests.support.releases import build_release
 from tests.support.waiting import until
 from yrnode.injected.middleware import marks
-from yrnode.programs.router.relay_health import exchange_state
-from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, hash_key
-from yrnode.relay.protocol.messages import RelaySettings
 
 EARLIER_COMMIT = "e57ebd6b"
 """Release 0.6.0, whose relay is the baseline."""
@@ -49,14 +51,16 @@ SMALL_REQUESTS_PER_ROUND = 1000
 STREAMS_PER_ROUND = 120
 REQUESTS_PER_TURN = 12
 EVENTS_PER_STREAM = 30
-NAMED_KEYS = 1000
 CLIENTS = 4
 FLOOD_CLIENTS = 16
 ADDRESSES = 20_000
 REQUESTS_PER_ADDRESS = 10
 MAX_GROWTH = 1.1
-REPORT_PERIOD_S = 0.5
-KEY = "sk-of-the-benchmark"
+PROMPT = "word " * 800
+_CHUNK = (
+    b'data: {"id":"chatcmpl-8c1f0a2b","object":"chat.completion.chunk","created":1790000000,"model":"demo","choices":'
+    b'[{"index":0,"delta":{"content":"@%f@"},"logprobs":null,"finish_reason":null,"token_ids":null}]}\n\n'
+)
 MESSAGES = [{"role": "user", "content": "Read a file, and explain it."}]
 _EVENT = b'data: {"id":"chatcmpl-1","choices":[{"index":0,"delta":{"content":"done"},"finish_reason":null}]}\n\n'
 _RESPONSE = (
@@ -67,50 +71,42 @@ FIRST_ADDRESS = ipaddress.ip_address("10.0.0.1")
 Rank = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-@dataclass(frozen=True)
-class MeasuredRelay:
-    settings: RelaySettings
-    worker: psutil.Process
-    log_dir: Path
-    keys: Iterator[str]
-    """The API keys with which its clients take turns."""
+class Streams:
+    def __init__(self) -> None:
+        self.period_s = 0.0
+        """0 ends them."""
+        self.delays: list[float] = []
 
-    def read_cpu_s(self) -> float:
-        """Return the time of all its threads. Unlike `cpu_times`, this is not rounded to 10 ms."""
-        files = Path(f"/proc/{self.worker.pid}/task").glob("*/schedstat")
-        return sum(int(file.read_text().split()[0]) for file in files) / 1e9
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        body = json.loads(await request.read() or "{}")
+        is_marked = marks.has_ticket(body)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        await response.write(is_marked * marks.format_mark(marks.BEGIN, b"serve"))
+        while self.period_s:
+            await response.write(_CHUNK % time.monotonic() + is_marked * marks.format_mark(b"[3735928559,[[15163]]]"))
+            await asyncio.sleep(self.period_s)
+        await response.write(is_marked * marks.format_mark(marks.END) + marks.DONE + b"\n\n")
+        return response
+
+    async def read(self, http: aiohttp.ClientSession, port: int, after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        body = {"model": "demo", "stream": True, "messages": [{"role": "user", "content": PROMPT}]}
+        async with http.post(f"http://127.0.0.1:{port}/v1/chat/completions", json=body) as answer:
+            answer.raise_for_status()
+            async for line in answer.content:
+                if b"@" in line:
+                    self.delays.append(time.monotonic() - float(line.split(b"@")[1]))
 
 
-Measure = Callable[[Sequence[MeasuredRelay]], Awaitable[list[float]]]
-
-
-@dataclass(frozen=True)
-class Baseline:
-    """An earlier relay. Its clients have the key of the cluster file."""
-
-    name: str
-    python: Path
-    source: Path
+Measure = Callable[[Sequence[MeasuredProxy]], Awaitable[list[float]]]
 
 
 def find_baseline(checkout: Path | None) -> Baseline:
     if checkout:
-        return Baseline(checkout.name, checkout / ".venv/bin/python", checkout)
+        return read_checkout(checkout)
     programs = build_release(EARLIER_COMMIT)
     return Baseline("0.6.0", programs / "python", programs.parent / "source")
-
-
-def build_state(rank_url: str, log_dir: Path) -> dict[str, object]:
-    """Return what the daemon sends with `router.kind: relay`, an API key and a gateway on this host."""
-    keys = {"models": ["demo"], "keys": [KEY], "next_keys": [KEY], "generation": "1"}
-    access = {"is_guarded": True, "groups": {"serve": keys}, "has_outdated_router": False, "health_path": "/health"}
-    access |= {"further_paths": [], "node_secrets": [], "node_addresses": [], "gateways": ["127.0.0.1"]}
-    access |= {"prefill_groups": {}, "test_sources": []}
-    backend = {"url": rank_url, "group": "serve", "rank": "rank/serve/0", "capacity": 128, "max_load": 160}
-    state = create_state(groups=["serve"], is_complete=True)
-    state |= {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [backend], "access": access}
-    log = {"directory": str(log_dir), "max_bytes": 256 << 20}
-    return state | {"versions": {"serve": {"revision": "1-a", "generation": 1}}, "access_log": log}
 
 
 async def answer_as_rank(request: web.Request, events: int = 1) -> web.StreamResponse:
@@ -147,45 +143,17 @@ async def run_rank(handler: Rank) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-@contextlib.asynccontextmanager
-async def run_relay(
-    rank_url: str, earlier: Baseline | None = None, named_keys: int = 0
-) -> AsyncIterator[MeasuredRelay]:
-    """Run this checkout's relay, or the earlier one. Without `named_keys`, clients use `KEY`."""
-
-    async def play_daemon() -> None:
-        while True:
-            await asyncio.sleep(REPORT_PERIOD_S)
-            await exchange_state(settings.list_sockets()[0], state)
-
-    keys = [f"{NAMED_KEY_PREFIX}{number:043}" for number in range(named_keys)]
-    by_hash = {hash_key(key): {"name": f"team-{number}", "models": []} for number, key in enumerate(keys)}
-    with tempfile.TemporaryDirectory() as directory:
-        settings = create_settings("", directory, awaits_rules=True)
-        state = build_state(rank_url, Path(directory))
-        argv = build_relay_command(settings, earlier.python, earlier.source) if earlier else build_command(settings)
-        with run_program(argv) as process:
-            await until(partial(accepts_connections, settings.list_sockets()[0]))
-            update = {"by_hash": by_hash, "digest": "1", "sent_at": 0.0}
-            await exchange_state(settings.list_sockets()[0], state | {"named_keys": update})
-            daemon = asyncio.create_task(play_daemon())
-            try:
-                yield MeasuredRelay(settings, process.children()[0], Path(directory), itertools.cycle(keys or [KEY]))
-            finally:
-                daemon.cancel()
-
-
 def open_session() -> aiohttp.ClientSession:
     headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"}
     return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), headers=headers)
 
 
 async def send_requests(
-    http: aiohttp.ClientSession, relay: MeasuredRelay, requests: Iterable[tuple[bytes, dict[str, str]]], clients: int
+    http: aiohttp.ClientSession, relay: MeasuredProxy, requests: Iterable[tuple[bytes, dict[str, str]]], clients: int
 ) -> None:
     """`requests`: the body and the further headers of each."""
     remaining = zip(requests, relay.keys, strict=False)
-    url = f"http://127.0.0.1:{relay.settings.port}{PATH}"
+    url = f"http://127.0.0.1:{relay.port}{PATH}"
 
     async def run_client() -> None:
         for (body, headers), key in remaining:
@@ -200,7 +168,7 @@ def build_small_body(*, is_stream: bool) -> bytes:
     return json.dumps({"model": "demo", "messages": MESSAGES, "stream": is_stream}).encode()
 
 
-async def measure_request_s(bodies: list[bytes], relays: Sequence[MeasuredRelay]) -> list[float]:
+async def measure_request_s(bodies: list[bytes], relays: Sequence[MeasuredProxy]) -> list[float]:
     """Return each relay's CPU time for a request. Their turns are short, as the host's speed changes every second."""
     before_s = [relay.read_cpu_s() for relay in relays]
     async with open_session() as http:
@@ -213,13 +181,13 @@ async def measure_request_s(bodies: list[bytes], relays: Sequence[MeasuredRelay]
     return [(relay.read_cpu_s() - began_s) / len(bodies) for relay, began_s in zip(relays, before_s, strict=True)]
 
 
-async def measure_chunk_s(streams: Streams, relays: Sequence[MeasuredRelay]) -> list[float]:
+async def measure_chunk_s(streams: Streams, relays: Sequence[MeasuredProxy]) -> list[float]:
     """Return each relay's CPU time for a chunk. They have equal streams at the same time."""
     streams.period_s = CHUNK_PERIOD_S
     streams.delays = []
     async with open_session() as http:
         starts = (number * CHUNK_PERIOD_S / STREAMS for number in range(STREAMS))
-        ports = itertools.cycle(relay.settings.port for relay in relays)
+        ports = itertools.cycle(relay.port for relay in relays)
         reading = asyncio.gather(*(streams.read(http, next(ports), after_s) for after_s in starts))
         # The first events of a stream do not take the fast path.
         await until(lambda: len(streams.delays) > 15 * STREAMS)
@@ -239,7 +207,7 @@ async def compare_speed(baseline: Baseline, named_keys: int, rounds: int) -> boo
         async with (
             run_rank(rank) as url,
             run_relay(url, None, named_keys) as present,
-            run_relay(url, baseline) as earlier,
+            run_relay(url, baseline, named_keys=0) as earlier,
         ):
             # The round 0 only warms both up.
             for number in range(rounds + 1):
@@ -275,13 +243,13 @@ async def compare_memory(addresses: int) -> bool:
     """Each address sends one request in each pass, through a gateway. Each request is a conversation of its own."""
     body = build_small_body(is_stream=True)
     used_mb = []
-    async with run_rank(answer_as_rank) as url, run_relay(url) as relay, open_session() as http:
+    async with run_rank(answer_as_rank) as url, run_relay(url, named_keys=0) as relay, open_session() as http:
         for number in range(1, REQUESTS_PER_ADDRESS + 1):
             began_at = time.monotonic()
             headers = ({"X-Forwarded-For": str(FIRST_ADDRESS + offset)} for offset in range(addresses))
             bodies = vary_bodies([body] * addresses)
             await send_requests(http, relay, zip(bodies, headers, strict=True), FLOOD_CLIENTS)
-            used_mb.append(relay.worker.memory_info().rss / 1e6)
+            used_mb.append(relay.read_worker_mb())
             rate = f"{addresses / (time.monotonic() - began_at):.0f} requests/s"
             print(f"resident memory after {number * addresses} requests: {used_mb[-1]:.1f} MB, {rate}", flush=True)
         assert len({entry["address"] for entry in read_access_log(relay.log_dir)}) == addresses

@@ -22,7 +22,7 @@ import aiohttp
 from aiohttp import web
 
 from bench.affinity import is_healthy
-from bench.relay import build_earlier_command, run_program
+from bench.proxies import build_earlier_command, run_program
 from bench.routing_model import AgentTurn, RoutingScenario, simulate_agents
 from tests.support.ports import allocate_ports
 from tests.support.relay import RunningRelay, accepts_connections, build_command, create_settings, open_client

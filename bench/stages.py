@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import psutil
 
-from bench.relay import is_listening, read_use, run_program
+from bench.proxies import is_listening, read_cpu_s, run_program
 from tests.support.ascend import PROXY
 from tests.support.cluster_file import RARE_TESTS
 from tests.support.ports import allocate_ports
@@ -77,8 +77,8 @@ async def send_turn(http: aiohttp.ClientSession, router: Router, chunks: int) ->
     return arrivals[0] - began
 
 
-def read_cpu_s(*processes: psutil.Process) -> float:
-    return sum(read_use(process)[0] for process in processes)
+def sum_cpu_s(*processes: psutil.Process) -> float:
+    return sum(map(read_cpu_s, processes))
 
 
 async def measure(routers: list[Router], ranks: list[psutil.Process]) -> None:
@@ -87,11 +87,11 @@ async def measure(routers: list[Router], ranks: list[psutil.Process]) -> None:
         for router in routers * 2:
             await send_turn(http, router, 2)
         for router in routers * LONG_TURNS:
-            ranks_before_s = read_cpu_s(*ranks)
-            before_s = read_cpu_s(router.process)
+            ranks_before_s = sum_cpu_s(*ranks)
+            before_s = sum_cpu_s(router.process)
             await send_turn(http, router, CHUNKS)
-            router.cpu_s.append(read_cpu_s(router.process) - before_s)
-            router.cpu_of_ranks_s.append(read_cpu_s(*ranks) - ranks_before_s)
+            router.cpu_s.append(sum_cpu_s(router.process) - before_s)
+            router.cpu_of_ranks_s.append(sum_cpu_s(*ranks) - ranks_before_s)
         for router in routers * SHORT_TURNS:
             router.first_token_s.append(await send_turn(http, router, 2))
 
