@@ -47,6 +47,8 @@ ROUTER_IDLE_S = 2.0
 """How long an idle connection to a rank or the router is kept. uvicorn closes one after 5 s."""
 PERIOD_S = 0.25
 MIN_PEAK = 50
+PEAK_FACTOR = 10
+"""A peak of requests is over when it was this many times the present number."""
 READ_BUFFER_BYTES = 1 << 16
 
 
@@ -225,9 +227,16 @@ class RelayServer:
     def _return_memory(self) -> None:
         """Schedule a trim of the heap after a peak of requests, because glibc would keep the freed memory."""
         self._peak = max(self._peak, self._entry.active)
-        if self._peak >= max(MIN_PEAK, 10 * self._entry.active):
+        if self._peak >= max(MIN_PEAK, PEAK_FACTOR * self._entry.active):
+            asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, self._trim_if_quiet, self._peak)
             self._peak = 0
-            asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, trim_heap)
+
+    def _trim_if_quiet(self, peak: int) -> None:
+        """Trim the heap, unless the load has returned. With 1,000 streams, that would pause them for 0.2 s."""
+        if peak >= PEAK_FACTOR * self._entry.active:
+            trim_heap()
+        else:
+            self._peak = max(self._peak, peak)
 
 
 async def serve(shared: SharedParts, number: int) -> None:
