@@ -34,6 +34,8 @@ READ_NAMES = (
     *("model", r"m\u006fdel", "cache_salt", r"cache\u005fsalt", "bad_words", "store", marks.ARGUMENTS),
 )
 OTHER_ENCODINGS = ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be")
+TOO_DEEP = 1_000_000
+"""From Python 3.14, only the size of the stack limits a parser's depth."""
 SPACES = ("", "", " ", "\r\n\t")
 
 
@@ -176,7 +178,7 @@ def test_deep_nesting_passes_or_is_refused(form):
 
     results = set()
     limit = sys.getrecursionlimit()
-    for depth in (500, *range(limit - 150, limit), 100_000):
+    for depth in (500, *range(limit - 150, limit), TOO_DEEP):
         nested = b"[" * depth + b"]" * depth
         try:
             assert nested in build_in_deeper_stack(create_client(form % nested), 10)
@@ -186,7 +188,7 @@ def test_deep_nesting_passes_or_is_refused(form):
     assert results == {"passed", "invalid_json"}
 
 
-@pytest.mark.parametrize("value", [b"[" * 100_000 + b"]" * 100_000, b"9" * 5000], ids=["depth", "digits"])
+@pytest.mark.parametrize("value", [b"[" * TOO_DEEP + b"]" * TOO_DEEP, b"9" * 5000], ids=["depth", "digits"])
 @pytest.mark.usefixtures("either_parser")
 def test_a_limit_of_the_parser_hides_no_ticket(value):
     """vLLM ignores this header, and its Python may have higher limits."""
