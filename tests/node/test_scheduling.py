@@ -7,7 +7,7 @@ import itertools
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -19,7 +19,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.runner.prober import Prober
 from yrnode.programs import health_checks
-from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.util.scheduling import COMPONENTS_PER_OFFSET, compute_delay, spread_offsets, wait_turn
 
 PERIODS = st.sampled_from((0.1, 0.5, 1.0, 2.0, 5.0, 7.3, 30.0))
@@ -97,15 +97,16 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
         if not ended.is_set():
             loop.call_soon(count)
 
-    async def run(_: CheckSubject) -> CheckResult:
-        began.append(step)
-        return ok("fine")
+    class CountedCheck(Check):
+        async def probe(self, subject: CheckSubject) -> CheckResult:
+            began.append(step)
+            return ok("fine")
 
-    monkeypatch.setattr(health_checks, "create_check", lambda *_: Mock(helper_pid=None, run=run, close=AsyncMock()))
+    monkeypatch.setattr(health_checks, "create_check", lambda _, spec, context: CountedCheck(spec, context))
     checks = tuple(CheckSpec(f"check{i}", period_s=0.1, timeout_s=1.0) for i in range(6))
     spec = ComponentSpec("c", "x", Tier.CACHE, (), {}, Path("/x"), Path("/x"), checks=checks)
     tallies = {c.name: CheckHistory(passed=True) for c in checks}
-    instance, context = SimpleNamespace(spec=spec, id="i1", pid=1), object()
+    instance, context = SimpleNamespace(spec=spec, id="i1", pid=1), Mock()
     prober = Prober(instance, context, lambda *_: None, lambda: tallies, 0.0)  # type: ignore[arg-type]
     try:
         loop.call_soon(count)
