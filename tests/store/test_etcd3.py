@@ -41,6 +41,18 @@ def test_the_import_leaves_no_variables_for_child_processes() -> None:
     assert (done.stdout, done.stderr) == ("python\n[]\n", "")
 
 
+def test_a_forked_child_gets_no_threads_of_grpc() -> None:
+    done = run(
+        "import os\n"
+        "from yrnode.store.etcd3_client import import_etcd3\n"
+        "channel = import_etcd3().grpc.insecure_channel('127.0.0.1:1')\n"
+        "if not os.fork():\n"
+        "    os._exit(len(os.listdir('/proc/self/task')))\n"
+        "print(os.waitstatus_to_exitcode(os.wait()[1]))\n"
+    )
+    assert done.stdout == "1\n"
+
+
 def test_variables_of_the_caller_are_restored_after_the_import() -> None:
     code = (
         "import os\n"

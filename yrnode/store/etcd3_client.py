@@ -36,6 +36,7 @@ T = TypeVar("T")
 SWITCHES = {
     # The package's messages are older than what protobuf accepts by default.
     "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python",
+    # Otherwise gRPC starts threads in a forked child, and they abort it when it closes the inherited files.
     "GRPC_ENABLE_FORK_SUPPORT": "false",
     "GRPC_VERBOSITY": "NONE",
 }
@@ -90,6 +91,8 @@ def import_etcd3() -> Etcd3Package:
             from etcd3 import etcdrpc
             from google.protobuf import json_format
             from google.protobuf.unknown_fields import UnknownFieldSet
+        # gRPC reads its variables only for the first channel. An unused channel does not connect.
+        grpc.insecure_channel("unix:/dev/null").close()
     except (ImportError, TypeError) as e:
         reason = str(e).partition("\n")[0]
         problem = f"etcd.client: etcd3 cannot be imported here ({reason})"
