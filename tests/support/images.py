@@ -64,7 +64,7 @@ tar -c --exclude=site-packages --exclude=test --exclude='*.opt-?.pyc' --exclude=
 packages=.{_LIBRARY}/site-packages
 ln -s {_PYTHON} usr/local/bin/python3; echo root:x:0:0::/root:/bin/sh >etc/passwd
 {sys.executable} -m pip install -q --no-index --find-links {VENV}/wheels -t $packages \
-    aiohttp psutil prometheus-client
+    aiohttp msgspec psutil prometheus-client
 mkdir $packages/fake; cp {_FAKE}/*.py $packages/fake
 sed -i s/yrnode.fake_vllm/fake/ $packages/fake/*.py
 {_PYTHON} -m compileall -q $packages/fake
