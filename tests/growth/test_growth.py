@@ -8,6 +8,7 @@ import statistics
 import sys
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import ClassVar
@@ -17,6 +18,7 @@ import pytest
 from tests.growth import replicas
 from tests.growth.cluster_files import SHAPES, WORK
 from tests.growth.clusters import (
+    GROUP,
     STAGES,
     STATUS_STAGES,
     create_reconcile,
@@ -27,7 +29,9 @@ from tests.growth.clusters import (
 )
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation
+from yrnode.model.revision import RolloutRequest
 from yrnode.policy.plan import decide_actions
+from yrnode.policy.revisions.assignment import takes_part
 
 SIZES = (16, 32, 64, 128, 256, 512)
 LINEAR = 1.1
@@ -101,6 +105,25 @@ def test_the_decision_about_backends_is_linear_in_the_nodes() -> None:
 def test_the_work_of_a_relay_s_node_is_linear_in_the_replicas(stage: str, create: Callable) -> None:
     points = [(n, operations(create(replicas.make_replicas(stage, n, Name)))) for n in (32, 64, 256, 512)]
     assert steepest(points) < LINEAR
+
+
+def test_finding_the_own_groups_is_linear_when_every_group_has_a_request() -> None:
+    def create_search(nodes: int) -> Callable[[], list[str]]:
+        state = replicas.make_replicas("drained", nodes, Name)
+        state.revisions = replace(state.revisions, assigned=dict.fromkeys(state.group_layouts, ""))
+        state.operator_requests = {
+            group: replace(request, rollout=RolloutRequest("", 1))
+            for group, request in state.operator_requests.items()
+        }
+
+        def search() -> list[str]:
+            snapshot = state.create_snapshot(0.0)
+            return [group for group in state.group_layouts if takes_part(group, snapshot)]
+
+        return search
+
+    assert create_search(32)() == [GROUP]
+    assert steepest([(n, operations(create_search(n))) for n in (32, 64, 256, 512)]) < LINEAR
 
 
 @pytest.mark.parametrize("stage", ["restarting", "lost"])

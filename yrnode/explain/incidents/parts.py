@@ -49,9 +49,9 @@ class HeadlinePart:
 
 def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:
     requests = snapshot.operator_requests
-    targets = (target for target in (name, *nodes) if target in requests)
-    for request in (requests[target] for target in targets if not operator_requests.is_abandoned(target, snapshot)):
-        if request.stops_target:
+    for target in (name, *nodes):
+        request = requests.get(target)
+        if request is not None and request.stops_target and not operator_requests.is_abandoned(target, snapshot):
             since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
             condition = Condition.DRAINING if request.should_run else Condition.STOPPED
             return HeadlinePart(condition, since, request.reason)
@@ -62,6 +62,8 @@ def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> 
 
 
 def is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
+    if find_fault(group, snapshot):
+        return False
     reports = snapshot.cluster.phase_reports(group)
     nodes = snapshot.group_layouts[group].nodes
     if record := operator_requests.get_group_record(group, snapshot):
@@ -69,8 +71,7 @@ def is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
             return False
         nodes = record.recovery.list_remaining_nodes(nodes)
     is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
-    is_ready = is_ready and not must_hold_clients(group, snapshot)
-    return is_ready and find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
+    return is_ready and not must_hold_clients(group, snapshot) and find_requested_stop(group, nodes, snapshot) is None
 
 
 def create_shutdown_part(node: str, since: float | None = None) -> HeadlinePart:

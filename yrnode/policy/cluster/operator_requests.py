@@ -169,6 +169,7 @@ def find_requested_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
     }
 
 
+@derive_once
 def find_requested_rollouts(snapshot: Snapshot) -> dict[str, RolloutRequest]:
     """Return by group the rollouts that have not begun and are not paused."""
     return {

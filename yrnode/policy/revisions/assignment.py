@@ -27,6 +27,7 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
         if target.state_place is StatePlace.EVERY_NODE or name in revisions.rollouts or name in revisions.installed
     }
     router = revisions.get_router_layout(choose_router_revision(assigned, snapshot))
+    routed = set(router.groups) if router else set()
     names = (
         *revisions.rendered[revisions.current].layouts,
         *snapshot.groups,
@@ -36,8 +37,7 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
     for name in dict.fromkeys(names):
         previous = revisions.assigned.get(name) if _may_be_restored(name, snapshot) else ""
         revision = get_group_rollout(name, snapshot).revision or previous or revisions.current
-        is_routed = router is not None and name in router.groups
-        if name not in assigned and _exists(name, revision, is_routed, snapshot):
+        if name not in assigned and _exists(name, revision, name in routed, snapshot):
             assigned[name] = revision
     return assigned
 
@@ -83,10 +83,10 @@ def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bo
     A group that the current revision does not have exists until it is stopped, also in etcd.
     """
     revisions = snapshot.revisions
-    group = snapshot.groups.get(name)
-    record = get_group_record(name, snapshot)
     if revisions.get_layout(revisions.current, name) is not None:
         return True
+    group = snapshot.groups.get(name)
+    record = get_group_record(name, snapshot)
     if group and any(member.state is not ComponentState.STOPPED for member in snapshot.list_members(group)):
         return True
     if record is None or (revision in revisions.rendered and revisions.get_layout(revision, name) is None):
