@@ -217,6 +217,13 @@ def test_the_folders_of_policy_import_only_lower_ones() -> None:
     assert [(first, second) for first, second in list_edges(sources) if level[second] < level[first]] == []
 
 
+def test_decisions_get_only_the_facts() -> None:
+    """With `Facts` as the type, mypy rejects each field that is only reported."""
+    imported = {name for source in read_sources(ROOT / "policy").values() for _, name in imports(source)}
+    assert "yrnode.model.facts" in imported
+    assert "yrnode.model.snapshot" not in imported
+
+
 def test_the_runner_and_the_revisions_import_from_no_folder_of_a_program() -> None:
     folders = {file.parent.name for file in ROOT.glob("programs/*/program.py")} - {"base"}
     own = tuple(f"yrnode.programs.{folder}." for folder in folders)

@@ -18,11 +18,12 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.errors import UsageError
 from yrnode.model.event import Event, EventType
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.npu import NodeNpus
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics

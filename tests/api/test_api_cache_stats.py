@@ -12,10 +12,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.api.fake_node_handle import BEGAN, R0, FakeNodeHandle, rank, snapshot, view
 from yrnode.api.cache_stats import build_cache_stats
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.snapshot import ComponentView
 
 IDENTITY = DaemonIdentity("n0", "lab", "1", 0.0)
 R1 = "rank/serve/1"

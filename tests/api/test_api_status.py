@@ -11,10 +11,10 @@ from yrnode.cli.status import format_text
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration, OperatorRequest
+from yrnode.model.facts import Failure, NodeAbsence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.snapshot import Failure, NodeAbsence
 
 IDENTITY = DaemonIdentity("n0", "lab", "9.9.9", 1_000_000_000.0)
 KILLED = Cause(Reason.EXITED, "was killed by SIGKILL", "", "worker")

@@ -32,11 +32,11 @@ from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
+from yrnode.model.facts import StartTimes
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.npu import NodeNpus, Npu
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import StartTimes
 from yrnode.model.traffic import NodeTraffic
 from yrnode.relay.protocol.request_record import LOST, REFUSED, REJECTED, AttemptRecord
 

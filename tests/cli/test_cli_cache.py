@@ -20,10 +20,10 @@ from yrnode.explain.status.cache_stats import COLD_S, CacheCounts
 from yrnode.model.cache_breaker import BreakerReport, CallCounts
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec
 
 R0 = "rank/serve/0"

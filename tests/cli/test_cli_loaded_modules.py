@@ -14,7 +14,7 @@ from yrnode.cli import client
 from yrnode.cli.client import locate_by_valid_file, locate_daemon
 from yrnode.cli.valid_file import ValidFileReporter
 
-LARGE = {"aiohttp", "pydantic", "asyncio", "ruamel", "psutil", "rich", "yrnode.model.snapshot"}
+LARGE = {"aiohttp", "pydantic", "asyncio", "ruamel", "psutil", "rich", "yrnode.model.facts"}
 PROGRAMS = {"aiohttp", "yrnode.programs.registry"}
 
 

@@ -17,9 +17,10 @@ from yrnode.cli.status_summary import format_summary
 from yrnode.cli.status_tables import format_tables, list_tables
 from yrnode.cli.status_watch import list_states
 from yrnode.model.cluster import NodeRegistration, OperatorRequest
+from yrnode.model.facts import Connection, NodeAbsence, StartTimes
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import Tier
-from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot, StartTimes
+from yrnode.model.snapshot import Snapshot
 
 pytestmark = pytest.mark.usefixtures("beijing_time")
 

@@ -24,10 +24,10 @@ from yrnode.cli.status_tables import build_check_table
 from yrnode.cli.status_watch import render_live_view
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail
+from yrnode.model.facts import StartTimes
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
-from yrnode.model.snapshot import StartTimes
 
 KILLED = Cause(Reason.EXITED, "was killed by SIGKILL", "\x1b[31mwait status 9", "rank/serve/1", "n1")
 SGR = re.compile(r"\x1b\[([\d;]*)m")

@@ -10,10 +10,10 @@ from tests.policy.snapshots import ME
 from yrnode.explain.incidents.address_holders import SETTLE_S, find_address_problem, update_fault_time
 from yrnode.explain.incidents.problems import describe_problem
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.facts import Connection
 from yrnode.model.layout import KEEPALIVED, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
-from yrnode.model.snapshot import Connection
 
 ADDRESS = "192.0.2.9"
 LAYOUT = RouterLayout(nodes=NODES, groups=("serve",), address=ADDRESS)

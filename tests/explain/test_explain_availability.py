@@ -30,9 +30,10 @@ from yrnode.model.availability import (
 )
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames, OperatorRequest
+from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import GroupState
 from yrnode.model.incident import NodeTime
-from yrnode.model.snapshot import Connection, ReplicaFailure, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.store import codec
 
 SERVING, UNKNOWN, REDUCED, DOWN = ServingLevel

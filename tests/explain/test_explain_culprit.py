@@ -26,10 +26,11 @@ from tests.policy.incident_snapshots import (
 from tests.policy.snapshots import ME, RANKS, view
 from yrnode.explain.incidents import fault_reports, group_incident
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Connection
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.decisions import decide_actions
 
 R = Reason

@@ -11,8 +11,8 @@ from tests.support.node_state import create_node_state
 from yrnode.explain.status.postponed_work import describe_postponed_work
 from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, Failure
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView, Failure
 from yrnode.node.state import NodeState
 
 Op, S = ComponentOperation, ComponentState

@@ -17,10 +17,10 @@ from yrnode.explain.status.operation_progress import (
     get_component_progress,
     get_group_progress,
 )
+from yrnode.model.facts import StartTimes
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
-from yrnode.model.snapshot import StartTimes
 
 S = ComponentState
 

@@ -11,10 +11,11 @@ from tests.policy.snapshots import DEATH, FAILING, ME, RANKS, record, serve, sna
 from yrnode.explain.status import postponed_work
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorRequest
+from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy import plan
 from yrnode.policy.cluster import cluster_sync
 

@@ -13,10 +13,11 @@ from yrnode.cli.control import format_extent
 from yrnode.cli.status_summary import format_summary
 from yrnode.explain.availability.single_points import describe_drain, find_single_points
 from yrnode.model.cluster import KnownNames
+from yrnode.model.facts import Connection
 from yrnode.model.group import GroupState
 from yrnode.model.layout import RouterLayout
 from yrnode.model.roles import Failures, Roles
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 
 REPLICAS = ("blue", "green")
 ROUTERS = RouterLayout(tuple("ac"), REPLICAS, (REPLICAS,), address="10.0.0.100")

@@ -10,11 +10,11 @@ from tests.policy.snapshots import ME, view
 from yrnode.api.chinese_cards import ChineseCardWriter
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Failure
 from yrnode.model.group import GroupState
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import Failure
 from yrnode.model.start_history import StartHistory
 from yrnode.policy.components import phase
 

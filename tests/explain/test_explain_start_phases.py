@@ -12,8 +12,8 @@ from tests.policy.snapshots import snapshot, view
 from yrnode.api.starts import build_rank_starts
 from yrnode.cli.starts import format_rank
 from yrnode.explain.status.start_phases import advance_start
+from yrnode.model.facts import StartTimes
 from yrnode.model.rank_start import RankStart, StartMarker, StartOutcome, StartPhase
-from yrnode.model.snapshot import StartTimes
 from yrnode.programs.vllm.logs.start_log import find_start_markers
 
 RANK = "rank/serve/0"

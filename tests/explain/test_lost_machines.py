@@ -11,10 +11,10 @@ from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.status.requests_in_flight import count_lost_requests
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest
+from yrnode.model.facts import Connection
 from yrnode.model.group import GroupState
 from yrnode.model.incident import Affected
 from yrnode.model.layout import RouterLayout
-from yrnode.model.snapshot import Connection
 
 SEEN = dict.fromkeys(NODES, NodeRegistration("i"))
 LOST = lose(cluster(), "n2", unchanged_since=94.0)

@@ -10,9 +10,9 @@ from tests.policy.test_policy_ladder import REPLICAS, create_service, fail_test,
 from tests.policy.test_policy_replicas import BOTH, DRAINING, UP, add_green
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.explain.incidents.unreachable_ranks import detect_unreachable_ranks, update_unreachable_times
+from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import Phase
 from yrnode.model.incident import NodeTime, Problem
-from yrnode.model.snapshot import Connection, ReplicaFailure
 
 ADDRESS = "192.0.2.9"
 REMOVED = {"routed_groups": ("serve",), "unreachable_replicas": ("green",)}

@@ -14,13 +14,13 @@ from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, ok
 from yrnode.model.cluster import ClusterState, NodeRegistration, StoredRecord
+from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import FaultReport, Incident, NodeHealth, NodeTime, Problem
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Backend, Role
-from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState

@@ -13,13 +13,13 @@ from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest, RestartRequest, StoredRecord
+from yrnode.model.facts import ComponentView, Connection, NodeAbsence, ReplicaFailure
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import FaultReport, Incident, NodeFaults, NodeHealth, NodeTime, Problem, RankFault
 from yrnode.model.layout import ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Backend, BackendStatus, Desired, Role, RouterStatus
-from yrnode.model.snapshot import ComponentView, Connection, NodeAbsence, ReplicaFailure
 from yrnode.node.decisions import decide_actions
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState

@@ -13,12 +13,12 @@ from tests.support.request_records import create_report, create_stream
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.explain.status.restart_timing import RestartStep
 from yrnode.model.cache_breaker import BreakerReport, CallCounts
+from yrnode.model.facts import StartTimes
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import Tier
 from yrnode.model.notification import NotifyStatus
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.resources import Resource, ResourceUse
-from yrnode.model.snapshot import StartTimes
 from yrnode.model.standby import StandbyState, StandbyStatus
 from yrnode.model.traffic import RelayCounts, RelayUsage
 from yrnode.model.weights import WeightStatus

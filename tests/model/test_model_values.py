@@ -15,9 +15,9 @@ from yrnode.model.check_result import CheckHistory
 from yrnode.model.derived import derive_once
 from yrnode.model.errors import UsageError
 from yrnode.model.event import Event, EventType
+from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec, ComponentSpec
 
 KILLED = Cause(Reason.EXITED, "was killed by SIGKILL", "exit status -9", "rank/serve/1", "b")

@@ -18,9 +18,10 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.waiting import repeat_for
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView, Failure
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, Failure, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockReading
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState

@@ -13,8 +13,8 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.waiting import until
 from yrnode.model.cause import Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.runner.component_runner import ComponentRunner, RunnerContext

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from yrnode.config.load import parse_cluster_file
+from yrnode.model.facts import Connection
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import CurrentRevision
-from yrnode.model.snapshot import Connection
 from yrnode.node.coordination import etcd_finder
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog

@@ -11,9 +11,10 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, unknown
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration
 from yrnode.model.event import Event, EventType
+from yrnode.model.facts import ComponentView, StartTimes
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, Snapshot, StartTimes
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.warning_events import WarningEvents
 from yrnode.telemetry.events import EventLog
 

@@ -9,12 +9,13 @@ from tests.policy.snapshots import ME, RANKS, cluster_state, record, serve, snap
 from yrnode.api.status import build_status
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames, NodeRegistration
+from yrnode.model.facts import ComponentView, Connection, NodeAbsence
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import FaultReport, Incident, NodeFaults, NodeHealth, NodeTime, Problem, RankFault
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, Connection, NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.node_faults import SERVICE_FAILURES, is_about_router
 
 NODES = (ME, "n1", "n2")

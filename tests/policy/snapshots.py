@@ -10,9 +10,10 @@ from typing import Any
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.cluster import ClusterState, NodeRegistration, StoredRecord
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupRecord, GroupState, PhaseReport
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState, Tier
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import phase
 

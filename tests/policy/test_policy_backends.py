@@ -9,10 +9,11 @@ import pytest
 
 from tests.policy.snapshots import DEATH, ME, RANKS, cluster_state, record, serve, snapshot, view
 from yrnode.model.cluster import ClusterState, OperatorRequest, StoredRecord
+from yrnode.model.facts import NodeAbsence
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus, Role
-from yrnode.model.snapshot import NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.routing import backends
 
 PRESENT, ABSENT, UNCHANGED = Desired

@@ -13,9 +13,10 @@ from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus
 from yrnode.model.cluster import ClusterState, StoredRecord
+from yrnode.model.facts import ComponentView, GroupView, WriteRejection
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import phase
 from yrnode.policy.components.cache import is_stopping_for_new_ring

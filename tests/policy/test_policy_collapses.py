@@ -12,13 +12,14 @@ from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration, StoredRecord
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.revision import RolloutState
 from yrnode.model.routing import Backend, Role
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import component, phase
 from yrnode.policy.group import serving
 from yrnode.policy.ranks import collapses

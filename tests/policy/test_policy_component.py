@@ -22,10 +22,11 @@ from tests.policy.snapshots import (
 )
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
+from yrnode.model.facts import ComponentView, WriteRejection
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import ComponentView, Snapshot, WriteRejection
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import component
 from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
 

@@ -13,11 +13,12 @@ from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, StoredRecord
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.decisions import decide_actions
 from yrnode.policy.group import coupling
 from yrnode.policy.operator.impact import compute_impact

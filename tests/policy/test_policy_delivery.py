@@ -12,10 +12,10 @@ from tests.policy.test_policy_hang import FROZEN, NO_CPU, PARAMS, REJECTED, back
 from tests.policy.test_policy_replicas import BOTH, add_green
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
+from yrnode.model.facts import MountOutage
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.routing import Backend, Desired, Role
-from yrnode.model.snapshot import MountOutage
 from yrnode.policy.components import component, mounts
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
 from yrnode.policy.routing.backends import evaluate_backends

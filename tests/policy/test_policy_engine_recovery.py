@@ -17,9 +17,10 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState, EngineStatus, RankLoss
+from yrnode.model.facts import ComponentView
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.transitions import apply_operation
 from yrnode.policy import plan
 from yrnode.policy.group import decision

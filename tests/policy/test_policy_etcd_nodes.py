@@ -15,11 +15,12 @@ from yrnode.model.action import AcceptRequest
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, Fence, KnownNames, NodeRegistration, OperatorRequest
 from yrnode.model.etcd_member import EtcdMemberEntry, EtcdSearch
+from yrnode.model.facts import ComponentView, Connection
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, CurrentRevision, RevisionReport, RolloutState
-from yrnode.model.snapshot import ComponentView, Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import decide_request_actions
 from yrnode.policy.components import component, etcd_nodes
 from yrnode.policy.revisions import etcd_recovery

@@ -9,11 +9,11 @@ import pytest
 
 from tests.policy.snapshots import record, snapshot, view
 from yrnode.model.cluster import ClusterState, OperatorRequest, StoredRecord
+from yrnode.model.facts import Connection, NodeAbsence, ReplicaFailure
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, Role
-from yrnode.model.snapshot import Connection, NodeAbsence, ReplicaFailure
 from yrnode.policy.components.cache import list_silent_workers
 from yrnode.policy.components.component import find_unready_dependencies
 from yrnode.policy.routing.backends import evaluate_backends, update_known_backends

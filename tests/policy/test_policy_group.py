@@ -9,10 +9,10 @@ import pytest
 from tests.policy.snapshots import DEATH, FAILING, ME, RANKS, record, serve, snapshot, view
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.policy import plan
 from yrnode.policy.group import decision
 from yrnode.policy.group.decision import PROGRESS_DELAY_S

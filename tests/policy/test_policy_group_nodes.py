@@ -12,9 +12,10 @@ from yrnode.explain.status import readiness
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterOperation, ClusterState, Fence, OperatorRequest, StoredRecord
+from yrnode.model.facts import ComponentView, Connection, GroupView, NodeAbsence
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import operator_requests

@@ -15,9 +15,9 @@ from tests.policy.snapshots import record as group_record
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.engine_recovery import EngineRecovery
+from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView
 from yrnode.policy.components import component
 from yrnode.policy.components.component import find_failure
 from yrnode.policy.components.hang import find_hang

@@ -19,10 +19,11 @@ from yrnode.model.action import AcceptRequest, Action, ComponentAction, PublishP
 from yrnode.model.cause import FAILURE_REASONS, Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterOperation, ClusterState
+from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
 from yrnode.policy.components import component

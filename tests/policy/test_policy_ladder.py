@@ -14,6 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus
 from yrnode.model.cluster import ClusterState, NodeRegistration, OperatorRequest
 from yrnode.model.event import EventType
+from yrnode.model.facts import NodeAbsence
 from yrnode.model.group import GroupOperation, GroupState, Phase, PhaseReport
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.layout import GroupLayout, RouterLayout
@@ -22,7 +23,7 @@ from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RolloutState
 from yrnode.model.routing import RouterStatus
-from yrnode.model.snapshot import NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.components import component
 from yrnode.policy.group import decision

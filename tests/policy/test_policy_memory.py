@@ -10,10 +10,10 @@ import pytest
 from tests.policy.snapshots import DEATH, ME, RANKS, record, serve, snapshot, spec, view
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import StoredRecord
+from yrnode.model.facts import ComponentView, Failure
 from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
-from yrnode.model.snapshot import ComponentView, Failure
 from yrnode.policy.components.memory import RELEASE_MARGIN_S, find_shortage, get_missing_bytes
 from yrnode.policy.plan import decide_actions
 

@@ -6,10 +6,10 @@ import pytest
 
 from tests.policy.snapshots import DEATH, FAILING, RANKS, TIERS, snapshot, view
 from yrnode.model.cause import Reason
+from yrnode.model.facts import MountOutage
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation as Op
 from yrnode.model.lifecycle import ComponentState as S
-from yrnode.model.snapshot import MountOutage
 from yrnode.policy.components import component
 from yrnode.policy.components.mounts import end_outage
 from yrnode.policy.group import decision

@@ -14,6 +14,7 @@ from yrnode.explain.incidents import situation
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import SituationWatch, read_situation, update_watch
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Connection
 from yrnode.model.group import GroupState
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.layout import RouterLayout
@@ -26,7 +27,6 @@ from yrnode.model.notification import (
     SenderTerm,
     Situation,
 )
-from yrnode.model.snapshot import Connection
 from yrnode.model.traffic_check import TrafficCheckOptions
 from yrnode.policy.cluster import notifications as policy
 

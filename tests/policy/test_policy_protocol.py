@@ -19,6 +19,7 @@ from yrnode.model.cluster import (
 )
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.facts import StartTimes
 from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.layout import GroupLayout
@@ -26,7 +27,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import Snapshot, StartTimes
+from yrnode.model.snapshot import Snapshot
 from yrnode.node import state
 from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests

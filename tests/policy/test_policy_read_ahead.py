@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from tests.policy.snapshots import RANKS, record, serve, snapshot, spec, view
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.rendered import RenderedRevision, RevisionView
-from yrnode.model.snapshot import GroupView
 from yrnode.model.weights import WeightSource
 from yrnode.policy.ranks.read_ahead import compute_budget, list_weight_uses
 

@@ -10,10 +10,11 @@ import pytest
 from tests.policy.snapshots import DEATH, FAILING, PASSED, RANKS, record, serve, snapshot, view
 from yrnode.explain.status.restart_timing import RestartStep, Timelines, track_restarts
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, GroupView, NodeAbsence
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
-from yrnode.model.snapshot import ComponentView, GroupView, NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 
 S = ComponentState
 A, B = RANKS

@@ -16,12 +16,12 @@ from tests.policy.test_policy_ladder import (
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.engine_recovery import EngineRecovery
+from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.known_errors import CACHE_COPY, KNOWN_ERRORS, PROCESS_DIED, is_victim
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
-from yrnode.model.snapshot import Connection, ReplicaFailure
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.policy.routing.route import find_route
 

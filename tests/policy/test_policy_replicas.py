@@ -20,11 +20,12 @@ from tests.policy.incident_snapshots import (
 from tests.policy.snapshots import ME, RANKS, record, snapshot, view
 from yrnode.explain.incidents.routers import list_unrouted_nodes
 from yrnode.model.cluster import OperatorRequest, RestartRequest
+from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.layout import RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
-from yrnode.model.snapshot import Connection, ReplicaFailure, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components.component import find_unready_dependencies
 from yrnode.policy.published_health import build_health
 

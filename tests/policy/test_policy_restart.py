@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from tests.policy.snapshots import DEATH, FAILING, snapshot, view
 from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Failure
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import Failure
 from yrnode.node.transitions import apply_operation
 from yrnode.policy.components import component
 from yrnode.policy.components.restart import RETRY_DELAY_S, compute_backoff, decide_restart

@@ -13,10 +13,11 @@ from tests.policy.test_policy_ladder import SPLIT, carry_out, create_service, fa
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.layout import KEEPALIVED, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
-from yrnode.model.snapshot import Connection, ReplicaFailure, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.routing.shared_address import may_be_cut_off, may_hold_address

@@ -13,10 +13,10 @@ from yrnode.api.config_status import build_config_status
 from yrnode.model.cluster import REQUEST_MARK, OperatorCommand, OperatorRequest
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.errors import RequestRejected
+from yrnode.model.facts import Connection, ExpiredStop, NodeAbsence
 from yrnode.model.incident import NodeTime
 from yrnode.model.replacement import Machine, Replacement, Replacements, Shutdown
 from yrnode.model.revision import RevisionCheck
-from yrnode.model.snapshot import Connection, ExpiredStop, NodeAbsence
 from yrnode.node.operator.replace import ReplaceRequest, plan_replacement
 from yrnode.policy.cluster import replacements
 from yrnode.policy.components.etcd_nodes import has_current_nodes

@@ -11,9 +11,9 @@ from tests.policy.snapshots import PASSED, record, serve, snapshot, view
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.components import component, phase
 from yrnode.policy.ranks import calibration, speed

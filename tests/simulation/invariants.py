@@ -25,9 +25,10 @@ from tests.simulation.processes import CACHE, get_group
 from yrnode.model.action import AcceptRequest, Action, PublishPhase, SaveRecord, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
+from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.decisions import decide_actions
 
 if TYPE_CHECKING:

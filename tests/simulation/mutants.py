@@ -14,9 +14,10 @@ from tests.simulation.simulated_node import SimulatedNode
 from yrnode.model.action import AcceptRequest, Action, SaveRecord
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.conditions import NoLaterRequest, SameData
+from yrnode.model.facts import ComponentView, Connection, GroupView
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.limits import END
-from yrnode.model.snapshot import ComponentView, Connection, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests, protocol, writes
 from yrnode.policy.components import component
 from yrnode.policy.group import coupling, decision, prerequisites, serving

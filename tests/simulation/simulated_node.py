@@ -14,10 +14,11 @@ from yrnode.model.action import Action, ComponentAction, PublishPhase, Write, Wr
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorRequest
+from yrnode.model.facts import Connection, GroupView
 from yrnode.model.group import Phase
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState, Tier
-from yrnode.model.snapshot import Connection, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
 from yrnode.node.state import NodeState

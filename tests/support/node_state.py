@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from yrnode.model.action import AcceptRequest, Action, ComponentAction, SaveRecord, SaveRollout
 from yrnode.model.cluster import KnownNames
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.redaction import Redactor
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import transitions
 from yrnode.node.state import NodeState

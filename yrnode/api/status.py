@@ -16,6 +16,7 @@ from yrnode.explain.status import operation_progress, postponed_work, readiness
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.facts import ComponentView, GroupView, WriteRejection
 from yrnode.model.feature import FeatureEvidence
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
@@ -23,7 +24,7 @@ from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import Problem
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import parse_version
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy

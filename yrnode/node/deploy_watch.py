@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from yrnode.config.own_image import read_image_stage
 from yrnode.config.paths import INSTALL_DIR
-from yrnode.model.snapshot import ExpiredStop
+from yrnode.model.facts import ExpiredStop
 from yrnode.node.state import NodeState
 from yrnode.process.lock import try_lock
 from yrnode.process.paths import open_fd

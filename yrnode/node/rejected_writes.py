@@ -6,7 +6,7 @@ import contextlib
 import logging
 from collections.abc import Iterator, Sequence
 
-from yrnode.model.snapshot import WriteRejection
+from yrnode.model.facts import WriteRejection
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected
 from yrnode.util.failure_counts import FailureCounter
 

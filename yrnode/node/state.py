@@ -15,6 +15,7 @@ from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.cluster import ClusterState, OperatorRequest
+from yrnode.model.facts import ComponentView, Connection, GroupView, MountOutage, NodeAbsence
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport
@@ -24,7 +25,7 @@ from yrnode.model.named_key import NamedKeys
 from yrnode.model.protection import MissingProtections
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import ComponentView, Connection, GroupView, MountOutage, NodeAbsence, NodeView
+from yrnode.model.snapshot import NodeView
 from yrnode.model.succession import Succession
 from yrnode.node import transitions
 from yrnode.node.rejected_writes import RejectedWrites
@@ -47,6 +48,8 @@ class NodeState(NodeView):
     """Set to request a reconcile, after a change that a decision may depend on."""
     relay_wake: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the relay should get a new state before the next turn of its check."""
+    delivered_backends: frozenset[str] | None = None
+    """The URLs of the `relay_backends` that the relay has last received from this daemon."""
     recorded_groups: tuple[str, ...] = ()
     """See `NodeTraffic`."""
     clock_changes: int = 0

@@ -9,9 +9,9 @@ from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState
+from yrnode.model.facts import ComponentView, Failure, GroupView
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentOperation, get_next_state
-from yrnode.model.snapshot import ComponentView, Failure, GroupView
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.components.phase import get_ready_since
 

@@ -10,8 +10,9 @@ from yrnode.explain.status import operation_progress, readiness
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView, Connection
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
-from yrnode.model.snapshot import ComponentView, Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.components.component import get_loss
 from yrnode.policy.ranks.excuses import is_explained_by_recovery

@@ -1,1 +1,1 @@
-"""Pure decisions from a snapshot."""
+"""Pure decisions from the facts."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import nullcontext
 
 from yrnode.model.action import AcceptRequest, Action, Catch, SaveRecord, SaveRollout, WriteRecords
+from yrnode.model.facts import Facts
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import component
 from yrnode.policy.group import decision
@@ -17,44 +17,44 @@ from yrnode.policy.revisions.withdrawal import decide_withdrawals
 from yrnode.policy.spares import automatic
 
 
-def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Action]:
+def decide_actions(facts: Facts, catch: Catch = nullcontext) -> list[Action]:
     """Return at most one action for each group and each component. Components follow their group, so groups are
     first. Each is decided in a context of `catch`."""
     actions: list[Action] = []
     with catch("decision for requests"):
-        actions += operator_requests.decide_request_actions(snapshot)
+        actions += operator_requests.decide_request_actions(facts)
     with catch("decision for missed rollouts"):
-        actions = list(filter(None, (postpone_fence_removal(action, snapshot) for action in actions)))
+        actions = list(filter(None, (postpone_fence_removal(action, facts) for action in actions)))
     if any(isinstance(action, AcceptRequest | SaveRollout) for action in actions):
         # The new request or revision may change all other decisions.
         return actions
     with catch("decision for spares"):
-        actions += filter(None, [automatic.decide_action(snapshot)])
-    if rollouts := list(decide_rollout_actions(snapshot, catch)):
+        actions += filter(None, [automatic.decide_action(facts)])
+    if rollouts := list(decide_rollout_actions(facts, catch)):
         return [*actions, *rollouts]
-    actions += decide_withdrawals(snapshot, catch)
+    actions += decide_withdrawals(facts, catch)
     group_actions: list[Action] = []
-    for group in snapshot.groups.values():
+    for group in facts.groups.values():
         with catch(f"decision for {group.name}"):
-            group_actions += filter(None, [decision.decide_action(group, snapshot)])
+            group_actions += filter(None, [decision.decide_action(group, facts)])
     actions += group_actions
     changed_groups = {a.name for a in group_actions if isinstance(a, SaveRecord)}
     changed_groups |= {name for a in group_actions if isinstance(a, WriteRecords) for name in a.records}
-    for view in snapshot.components.values():
+    for view in facts.components.values():
         # A start is decided for the present group record, which may be about to change.
         is_outdated = changed_groups & {view.spec.group, view.spec.cache_group}
         with catch(f"decision for {view.name}"):
-            action = component.decide_action(view, snapshot)
+            action = component.decide_action(view, facts)
             if action and not (is_outdated and action.operation is ComponentOperation.START):
                 actions.append(action)
     return actions
 
 
-def get_next_deadline(snapshot: Snapshot) -> float | None:
+def get_next_deadline(facts: Facts) -> float | None:
     """Return when to decide again even if nothing happens, in monotonic seconds."""
-    deadlines = [component.deadline for component in snapshot.components.values() if component.deadline is not None]
-    for group in snapshot.groups.values():
+    deadlines = [component.deadline for component in facts.components.values() if component.deadline is not None]
+    for group in facts.groups.values():
         deadlines += [group.record_read_at + delay for delay in (group.record.backoff_s, decision.PROGRESS_DELAY_S)]
         if group.record.recovery.is_active:
-            deadlines.append(engine_recovery.get_deadline(group, snapshot))
-    return min((deadline for deadline in deadlines if deadline > snapshot.now), default=None)
+            deadlines.append(engine_recovery.get_deadline(group, facts))
+    return min((deadline for deadline in deadlines if deadline > facts.now), default=None)

@@ -8,13 +8,13 @@ from dataclasses import replace
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.group import GroupKind
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem, RankFault
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
-from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster import images, operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.components import etcd_member, services
@@ -46,55 +46,55 @@ PEERS_CHECK: CheckName = "peers"
 
 
 @derive_once
-def build_health(snapshot: Snapshot) -> NodeHealth:
+def build_health(facts: Facts) -> NodeHealth:
     """Return the health that this node publishes.
 
     Each fault is also shown as a problem. Add a problem that must decide nothing in `node/detectors.py`.
     """
-    by_component = find_component_faults(snapshot)
-    of_groups = [*_find_mixed_images(snapshot), *_find_waiting_engines(snapshot)]
-    of_service = list(_find_failed_service(snapshot))
+    by_component = find_component_faults(facts)
+    of_groups = [*_find_mixed_images(facts), *_find_waiting_engines(facts)]
+    of_service = list(_find_failed_service(facts))
     faults = NodeFaults(
         ranks=_list_rank_faults([*by_component.values(), *of_groups]),
-        is_router_impaired=ROUTER in by_component or RELAY in by_component or _awaits_router_rollout(snapshot),
+        is_router_impaired=ROUTER in by_component or RELAY in by_component or _awaits_router_rollout(facts),
         is_service_failing=bool(of_service),
-        is_host_faulty=is_host_faulty(snapshot),
+        is_host_faulty=is_host_faulty(facts),
     )
-    routed = list_routed_groups(snapshot)
+    routed = list_routed_groups(facts)
     return NodeHealth(
         faults=faults,
         problems=sort_problems([*by_component.values(), *of_groups, *of_service]),
         routed_groups=routed,
-        revisions=build_revision_report(snapshot),
-        deadly_requests=snapshot.deadly_requests,
-        rejecting_settings=snapshot.rejecting_settings,
-        holds_router_address=snapshot.holds_router_address,
-        shutting_down=snapshot.shutting_down,
-        runs_rollout=snapshot.now < snapshot.runs_rollout_until,
-        groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),
-        groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(snapshot),
-        groups_sharing_cache=tuple(sorted(find_sharing_ranks(snapshot))),
-        unreachable_replicas=_list_unreachable_replicas(set(routed or ()), snapshot),
+        revisions=build_revision_report(facts),
+        deadly_requests=facts.deadly_requests,
+        rejecting_settings=facts.rejecting_settings,
+        holds_router_address=facts.holds_router_address,
+        shutting_down=facts.shutting_down,
+        runs_rollout=facts.now < facts.runs_rollout_until,
+        groups_without_breaker=cache_users.list_own_groups_without_breaker(facts),
+        groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(facts),
+        groups_sharing_cache=tuple(sorted(find_sharing_ranks(facts))),
+        unreachable_replicas=_list_unreachable_replicas(set(routed or ()), facts),
     )
 
 
-def _list_unreachable_replicas(routed: set[str], snapshot: Snapshot) -> tuple[str, ...]:
-    return tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed)
+def _list_unreachable_replicas(routed: set[str], facts: Facts) -> tuple[str, ...]:
+    return tuple(name for name in find_failed_replicas(facts) if routed and name not in routed)
 
 
-def find_component_faults(snapshot: Snapshot) -> dict[str, Problem]:
+def find_component_faults(facts: Facts) -> dict[str, Problem]:
     """Return for each component the most serious fault that its own state and checks show."""
     found = {}
-    for name, component in snapshot.components.items():
+    for name, component in facts.components.items():
         fault = (
-            _find_component_problem(component, snapshot)
-            or _find_wrong_answers(component, snapshot)
-            or _find_failed_handoff(component, snapshot)
-            or _find_warning(component, snapshot)
+            _find_component_problem(component, facts)
+            or _find_wrong_answers(component, facts)
+            or _find_failed_handoff(component, facts)
+            or _find_warning(component, facts)
         )
         if fault:
             found[name] = fault
-    for stuck in find_stuck_starts(snapshot).values():
+    for stuck in find_stuck_starts(facts).values():
         found.setdefault(stuck.cause.component, stuck)
     return found
 
@@ -105,9 +105,9 @@ def _list_rank_faults(found: Iterable[Problem]) -> tuple[RankFault, ...]:
     return tuple(RankFault(group, replace(causes[0], detail="")) for (group, _), causes in equal.items())
 
 
-def _awaits_router_rollout(snapshot: Snapshot) -> bool:
+def _awaits_router_rollout(facts: Facts) -> bool:
     """Whether the router cannot use a group until the rollout has reached further steps."""
-    return snapshot.has_outdated_router or (ROUTER in snapshot.components and bool(list_unpaired_groups(snapshot)))
+    return facts.has_outdated_router or (ROUTER in facts.components and bool(list_unpaired_groups(facts)))
 
 
 def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
@@ -149,8 +149,8 @@ def explain_giving_up(cause: Cause) -> Cause:
     return cause if cause.reason in PERMANENT_REASONS else replace(cause, reason=Reason.RESTART_LIMIT)
 
 
-def create_problem(cause: Cause, component: str, since: float, snapshot: Snapshot, *blocks: str) -> Problem:
-    return Problem(prepare_cause(cause, component, snapshot), snapshot.to_node_time(since), blocks)
+def create_problem(cause: Cause, component: str, since: float, facts: Facts, *blocks: str) -> Problem:
+    return Problem(prepare_cause(cause, component, facts), facts.to_node_time(since), blocks)
 
 
 def list_blocked_names(*components: ComponentView) -> list[str]:
@@ -158,39 +158,39 @@ def list_blocked_names(*components: ComponentView) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Problem | None:
-    if blocker := _find_blocker(component, snapshot):
-        is_needed = not etcd_member.has_working_replicas(component, snapshot)
-        is_needed = is_needed and not snapshot.router_layout.can_start_without(component.spec.group)
-        higher = snapshot.list_higher_components(component.tier) if is_needed else ()
+def _find_component_problem(component: ComponentView, facts: Facts) -> Problem | None:
+    if blocker := _find_blocker(component, facts):
+        is_needed = not etcd_member.has_working_replicas(component, facts)
+        is_needed = is_needed and not facts.router_layout.can_start_without(component.spec.group)
+        higher = facts.list_higher_components(component.tier) if is_needed else ()
         targets = list_blocked_names(component, *(other for other in higher if is_dependency(component, other)))
-        targets += services.list_dependent_groups(component.name, snapshot)
-        return create_problem(blocker, component.name, component.since, snapshot, *targets)
+        targets += services.list_dependent_groups(component.name, facts)
+        return create_problem(blocker, component.name, component.since, facts, *targets)
     is_unhealthy = component.state is ComponentState.UNHEALTHY
-    cause = (find_health_problem(component, snapshot) or component.cause) if is_unhealthy else None
+    cause = (find_health_problem(component, facts) or component.cause) if is_unhealthy else None
     if component.exit_cause and component.state in RUNNING:
-        cause = component.exit_cause if operator_requests.is_component_paused(component, snapshot) else cause
+        cause = component.exit_cause if operator_requests.is_component_paused(component, facts) else cause
     if cause is None:
         return None
-    problem = create_problem(cause, component.name, component.exited_at or component.since, snapshot)
+    problem = create_problem(cause, component.name, component.exited_at or component.since, facts)
     return replace(problem, interrupts=component.spec.group or "")
 
 
-def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+def _find_blocker(component: ComponentView, facts: Facts) -> Cause | None:
     """Return why the component does not become ready by itself."""
     state = component.state
     cause = component.cause
-    if cause is not None and snapshot.now - component.since >= BLOCKED_AFTER_S:
+    if cause is not None and facts.now - component.since >= BLOCKED_AFTER_S:
         is_cleaning = state is ComponentState.CLEANING and not component.cleanup_done
         if is_cleaning and cause.reason in (*HOST_PROBLEMS, Reason.ETCD_MEMBERSHIP):
             return cause
         if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
             return cause
-    if component.spec.group and (missed_image := images.find_missed_image(snapshot)):
+    if component.spec.group and (missed_image := images.find_missed_image(facts)):
         return missed_image
-    is_waiting = state is ComponentState.STOPPED and snapshot.now - component.since >= REVISION_BLOCKED_AFTER_S
-    blocker = find_revision_blocker(component, snapshot) if is_waiting else ""
-    if blocker and blocker in describe_start_blockers(component, snapshot):
+    is_waiting = state is ComponentState.STOPPED and facts.now - component.since >= REVISION_BLOCKED_AFTER_S
+    blocker = find_revision_blocker(component, facts) if is_waiting else ""
+    if blocker and blocker in describe_start_blockers(component, facts):
         return Cause(Reason.REVISION_BLOCKED, f"waits for {blocker}")
     if component.spec.group is not None or state in PAST_STARTUP:
         return None
@@ -206,134 +206,132 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     return None
 
 
-def _find_mixed_images(snapshot: Snapshot) -> Iterator[Problem]:
+def _find_mixed_images(facts: Facts) -> Iterator[Problem]:
     """Yield a problem for each group that is held because its nodes run different images.
 
     It is an unplanned outage from the end of this node's stop.
     """
-    if not snapshot.revisions.own_image or not snapshot.cluster_synced or images.find_missed_image(snapshot):
+    if not facts.revisions.own_image or not facts.cluster_synced or images.find_missed_image(facts):
         return
-    for name, group in snapshot.groups.items():
-        ranks = snapshot.list_members(group) if group.kind is GroupKind.SERVING and group.should_run else []
+    for name, group in facts.groups.items():
+        ranks = facts.list_members(group) if group.kind is GroupKind.SERVING and group.should_run else []
         is_waiting = ranks and not any(rank.state in RUNNING for rank in ranks)
-        if is_waiting and not group.record.recovery.losses and (cause := images.find_mixed_images(name, snapshot)):
+        if is_waiting and not group.record.recovery.losses and (cause := images.find_mixed_images(name, facts)):
             since = ranks[0].since
-            if request := snapshot.operator_requests.get(snapshot.node_name):
-                since = max(since, snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at)))
-            yield replace(create_problem(cause, ranks[0].name, since, snapshot, name), interrupts=name)
+            if request := facts.operator_requests.get(facts.node_name):
+                since = max(since, facts.to_monotonic(NodeTime(request.requested_by, request.requested_at)))
+            yield replace(create_problem(cause, ranks[0].name, since, facts, name), interrupts=name)
 
 
-def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
+def _find_wrong_answers(rank: ComponentView, facts: Facts) -> Problem | None:
     cause = wrong_answers.find_wrong_answers(rank) if rank.state is ComponentState.READY else None
     if cause is None:
         return None
-    problem = create_problem(cause, rank.name, rank.checks[wrong_answers.ANSWERS_CHECK].failing_since, snapshot)
+    problem = create_problem(cause, rank.name, rank.checks[wrong_answers.ANSWERS_CHECK].failing_since, facts)
     return replace(problem, interrupts=rank.restart_unit) if wrong_answers.has_collapsed(rank) else problem
 
 
-def _find_failed_handoff(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
+def _find_failed_handoff(rank: ComponentView, facts: Facts) -> Problem | None:
     """Return a problem if the rank fails the handoff that the relay needs.
 
     Behind a proxy the rank serves without the handoff, so its failing check is only a warning.
     """
     cause = find_failed_handoff(rank) if rank.state is ComponentState.READY else None
-    if cause is None or not snapshot.router_layout.hands_off:
+    if cause is None or not facts.router_layout.hands_off:
         return None
-    return replace(create_problem(cause, rank.name, rank.since, snapshot), interrupts=rank.restart_unit)
+    return replace(create_problem(cause, rank.name, rank.since, facts), interrupts=rank.restart_unit)
 
 
-def _find_warning(component: ComponentView, snapshot: Snapshot) -> Problem | None:
+def _find_warning(component: ComponentView, facts: Facts) -> Problem | None:
     """Return the check that has failed for longest. Later ones usually follow from it."""
     checks = component.checks.items() if component.state is ComponentState.READY else ()
     failing = [
         (h.failing_since, name) for name, h in checks if h.failing and h.last_result.status is CheckStatus.FAIL
     ]
-    failing = [(since, name) for since, name in failing if not is_explained_by_recovery(name, component, snapshot)]
+    failing = [(since, name) for since, name in failing if not is_explained_by_recovery(name, component, facts)]
     if not failing:
         return None
     since, name = min(failing)
-    if name == ladder.COMPLETION_CHECK and not ladder.is_refuted(snapshot):
+    if name == ladder.COMPLETION_CHECK and not ladder.is_refuted(facts):
         return None
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
-    return create_problem(cause, component.name, since, snapshot)
+    return create_problem(cause, component.name, since, facts)
 
 
-def find_stuck_starts(snapshot: Snapshot) -> dict[str, Problem]:
+def find_stuck_starts(facts: Facts) -> dict[str, Problem]:
     """Return the stuck starts, by group or single component.
 
     A group has at most one, because its ranks wait for each other.
     """
     found: dict[str, Problem] = {}
-    for component in snapshot.components.values():
-        gate = stuck_starts.find_failing_gate(component, snapshot.now)
+    for component in facts.components.values():
+        gate = stuck_starts.find_failing_gate(component, facts.now)
         # A router may fail its check until the ranks of other nodes have started.
-        if gate and (component.name != ROUTER or all(is_serving(n, snapshot) for n in snapshot.router_layout.groups)):
+        if gate and (component.name != ROUTER or all(is_serving(n, facts) for n in facts.router_layout.groups)):
             cause = stuck_starts.explain_failing_gate(component, gate)
-            problem = create_problem(cause, component.name, component.checks[gate].failing_since, snapshot)
+            problem = create_problem(cause, component.name, component.checks[gate].failing_since, facts)
             found.setdefault(component.restart_unit, problem)
     return found
 
 
-def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
+def _find_waiting_engines(facts: Facts) -> Iterator[Problem]:
     """Yield a problem for each engine fault whose recovery is postponed.
 
     An engine that waits for an instruction passes its health check. Its recovery may be postponed.
     """
-    for group in snapshot.groups.values():
-        fault = None if group.record.recovery.is_active else find_engine_fault(group, snapshot)
-        is_postponed = not snapshot.cluster_synced or snapshot.write_rejection is not None
-        if fault is not None and (is_postponed or operator_requests.is_paused(group.name, snapshot)):
-            since = snapshot.engine_polls[group.name].changed_at
-            yield replace(create_problem(fault, fault.component, since, snapshot), interrupts=group.name)
+    for group in facts.groups.values():
+        fault = None if group.record.recovery.is_active else find_engine_fault(group, facts)
+        is_postponed = not facts.cluster_synced or facts.write_rejection is not None
+        if fault is not None and (is_postponed or operator_requests.is_paused(group.name, facts)):
+            since = facts.engine_polls[group.name].changed_at
+            yield replace(create_problem(fault, fault.component, since, facts), interrupts=group.name)
 
 
-def _find_failed_service(snapshot: Snapshot) -> Iterator[Problem]:
+def _find_failed_service(facts: Facts) -> Iterator[Problem]:
     """Yield a problem while requests through the router fail, or a remedy for that is under way.
 
     It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy.
     """
-    state = snapshot.ladder
-    is_down = _is_service_down(snapshot)
-    if is_down or (state.steps and ROUTER in snapshot.components):
-        since = NodeTime(snapshot.node_name, state.failing_since)
-        groups = snapshot.router_layout.groups if is_down else ()
-        yield Problem(ladder.describe_failure(snapshot), since, (ROUTER, *groups))
+    state = facts.ladder
+    is_down = _is_service_down(facts)
+    if is_down or (state.steps and ROUTER in facts.components):
+        since = NodeTime(facts.node_name, state.failing_since)
+        groups = facts.router_layout.groups if is_down else ()
+        yield Problem(ladder.describe_failure(facts), since, (ROUTER, *groups))
 
 
-def _is_service_down(snapshot: Snapshot) -> bool:
+def _is_service_down(facts: Facts) -> bool:
     """Whether the router has enough groups, but its test has not passed since it failed."""
-    return bool(snapshot.ladder.failing_since) and find_route(snapshot) is not None
+    return bool(facts.ladder.failing_since) and find_route(facts) is not None
 
 
-def list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
+def list_routed_groups(facts: Facts) -> tuple[str, ...] | None:
     """Return the groups to which this node's router passes requests: see `NodeHealth.routed_groups`."""
-    router = snapshot.components.get(ROUTER)
-    status = snapshot.router
+    router = facts.components.get(ROUTER)
+    status = facts.router
     if router is None:
         return None
-    if any(p.state is not ComponentState.READY or p.exit_cause for p in list_parts(snapshot)) or _is_service_down(
-        snapshot
-    ):
+    if any(p.state is not ComponentState.READY or p.exit_cause for p in list_parts(facts)) or _is_service_down(facts):
         return ()
-    if _awaits_first_test(router, snapshot):
+    if _awaits_first_test(router, facts):
         return ()
-    return None if status is None else _list_served_groups(status, snapshot)
+    return None if status is None else _list_served_groups(status, facts)
 
 
-def _awaits_first_test(router: ComponentView, snapshot: Snapshot) -> bool:
+def _awaits_first_test(router: ComponentView, facts: Facts) -> bool:
     """Whether the router has just become ready, and its first test is pending.
 
     A fault right after the first SERVING gets a remedy only if the test has passed by then.
     """
     history = router.checks.get(ladder.COMPLETION_CHECK)
-    if history is None or history.passed or history.consecutive_failures or snapshot.ladder.passed_with:
+    if history is None or history.passed or history.consecutive_failures or facts.ladder.passed_with:
         return False
-    return snapshot.now - (router.ready_at or 0.0) < FIRST_TEST_S
+    return facts.now - (router.ready_at or 0.0) < FIRST_TEST_S
 
 
-def _list_served_groups(status: RouterStatus, snapshot: Snapshot) -> tuple[str, ...]:
+def _list_served_groups(status: RouterStatus, facts: Facts) -> tuple[str, ...]:
     served = {backend.backend.group for backend in status.backends.values() if backend.serving}
-    served.difference_update(list_unpaired_groups(snapshot))
+    served.difference_update(list_unpaired_groups(facts))
     # The backends of a custom router are not known.
-    return tuple(group for group in snapshot.router_layout.groups if group in served or not status.backends)
+    return tuple(group for group in facts.router_layout.groups if group in served or not status.backends)

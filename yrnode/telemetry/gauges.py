@@ -35,6 +35,7 @@ from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
@@ -43,7 +44,7 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.npu import HEALTH_LEVELS, Npu
 from yrnode.model.rank_start import StartOutcome
 from yrnode.model.revision import get_number
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import component
 from yrnode.policy.components.restart import HOST_CHECK
 from yrnode.policy.group import prerequisites

@@ -21,8 +21,8 @@ from yrnode.model.cause import Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.event import EventType
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupKind
-from yrnode.model.snapshot import GroupView
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.runner.start_times import StartTimeHistory

@@ -9,8 +9,8 @@ import socket
 import pytest
 
 from tests.node.revisions.two_revisions import load
+from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.layout import RouterLayout
-from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.node_prober import NodeProber
 from yrnode.node.state import NodeState
 

@@ -21,10 +21,10 @@ from tests.support.waiting import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, NodeRegistration, OperatorRequest
 from yrnode.model.errors import RequestRejected
+from yrnode.model.facts import Connection, WriteRejection
 from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.snapshot import Connection, WriteRejection
 from yrnode.node import background
 from yrnode.node.coordination.cluster_sync import WriteConflict
 from yrnode.node.coordination.node_prober import probe_port

@@ -7,9 +7,9 @@ import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, Failure
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RevisionView
-from yrnode.model.snapshot import ComponentView, Failure
 from yrnode.node.incidents import host_watch
 from yrnode.node.state import NodeState
 from yrnode.programs.base.preflight.command import CommandResult

@@ -16,9 +16,9 @@ import pytest
 from tests.policy.incident_snapshots import cluster, get_status
 from tests.policy.snapshots import RANKS, view
 from yrnode.explain.incidents.low_resources import RULES, explain_low_resource, mark_low
+from yrnode.model.facts import ComponentView
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.resources import Resource, ResourceUse
-from yrnode.model.snapshot import ComponentView
 from yrnode.node.detectors import detect_low_resources
 from yrnode.node.incidents.resource_monitor import record_uses
 from yrnode.node.incidents.resource_readings import read_resources

@@ -11,9 +11,9 @@ from tests.api.fake_node_handle import NOT_DRAINED
 from tests.policy.snapshots import ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
 from yrnode.cli.control import format_impact
+from yrnode.model.facts import StartTimes
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import StartTimes
 from yrnode.node.operator.operator_requests import describe_impact
 from yrnode.node.state import NodeState
 from yrnode.policy.operator.impact import validate_request

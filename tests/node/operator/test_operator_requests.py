@@ -26,11 +26,11 @@ from yrnode.model.cluster import (
     RestartRequest,
 )
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.routing import Desired
-from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.operator_requests import apply_request

@@ -13,8 +13,8 @@ from tests.support.cluster import cluster
 from tests.support.cluster_file import Changes, cluster_file
 from tests.support.revisions import apply_changes
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, ok
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
 

@@ -19,11 +19,11 @@ from yrnode.model.action import AcceptRequest, RemoveFence, SaveRollout
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest
 from yrnode.model.errors import RequestRejected
+from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RevisionCheck, RevisionReport, RolloutState
-from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.policy.components.component import find_unready_dependencies
 from yrnode.policy.plan import decide_actions

@@ -20,10 +20,10 @@ from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import read_situation
 from yrnode.model.action import AcceptRequest
 from yrnode.model.cluster import REQUEST_MARK, Fence, OperatorCommand, OperatorRequest
+from yrnode.model.facts import Connection, ExpiredStop, NodeAbsence
 from yrnode.model.layout import RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ImageStage
-from yrnode.model.snapshot import Connection, ExpiredStop, NodeAbsence
 from yrnode.node import deploy_watch
 from yrnode.policy.components.component import decide_action, find_unready_dependencies
 from yrnode.policy.plan import decide_actions

@@ -13,10 +13,10 @@ import pytest
 from tests.node.revisions.two_revisions import BASE
 from yrnode.explain.incidents.headline import describe_headline
 from yrnode.explain.incidents.overview import build_overview
+from yrnode.model.facts import Connection
 from yrnode.model.incident import NodeTime
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RELAY_READING, Revision
-from yrnode.model.snapshot import Connection
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary

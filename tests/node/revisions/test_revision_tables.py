@@ -17,13 +17,13 @@ from yrnode.model.action import PublishRequest, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration
 from yrnode.model.errors import RequestRejected
+from yrnode.model.facts import NodeAbsence
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.group import GroupOperation
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.revision import ConfigChange, RevisionCheck, RevisionReport, RolloutState
 from yrnode.model.rollout_target import RolloutProgress
-from yrnode.model.snapshot import NodeAbsence
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group, follow_revisions

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from yrnode.model.snapshot import Connection
+from yrnode.model.facts import Connection
 from yrnode.node.routing.replica_probes import ProbeTarget, begin_probe, end_probe
 
 RESULTS = {"+": Connection.ACCEPTED, "x": Connection.REFUSED, ".": Connection.NO_ANSWER, "?": Connection.UNKNOWN}

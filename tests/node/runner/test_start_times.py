@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.policy.snapshots import record, serve, snapshot, spec, view
-from yrnode.model.snapshot import ComponentView
+from yrnode.model.facts import ComponentView
 from yrnode.node.runner.start_times import START_TIMES_FILE, StartTimeHistory
 
 

@@ -20,8 +20,9 @@ from yrnode.model.action import Write
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterState
 from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupOperation, GroupRecord
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import operator_requests, protocol
 from yrnode.policy.ranks import engine_recovery

@@ -17,7 +17,8 @@ from tests.simulation.seeds import choose_seeds, describe, find_violation, with_
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.engine_recovery import EngineState
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.facts import GroupView
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks import engine_recovery
 
 pytestmark = pytest.mark.timeout(600)

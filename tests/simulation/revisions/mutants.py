@@ -21,7 +21,8 @@ from tests.simulation.revisions.node import RevisionNode
 from tests.simulation.revisions.steps import Step
 from yrnode.model.action import Action
 from yrnode.model.cluster import OperatorRequest
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.facts import GroupView
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy import plan
 from yrnode.policy.components import cache, cached_blocks, component, start_blockers

@@ -13,10 +13,11 @@ from tests.simulation.spares import invariants
 from yrnode import __version__
 from yrnode.model.action import Write, WriteRecords, WriteReplacements
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.facts import Connection
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.replacement import Machine, Replacements, Shutdown, SpareSettings
 from yrnode.model.revision import Revision, get_number
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import replacements as policy
 

@@ -16,10 +16,11 @@ from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.availability import AGREED, SUSPECTED, WITNESSED, IntervalCause, ServingLevel
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckStatus
+from yrnode.model.facts import Connection
 from yrnode.model.incident import Incident, Problem
 from yrnode.model.layout import ETCD_COMPONENT, RELAY, ROUTER
 from yrnode.model.redaction import shorten_text
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.components.routers import find_node_stop
 from yrnode.policy.routing.ladder import COMPLETION_CHECK

@@ -6,10 +6,11 @@ from yrnode.explain.availability.single_points import SinglePoint, find_single_p
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.overview import Overview
 from yrnode.explain.incidents.parts import WORKING
+from yrnode.model.facts import Connection
 from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.roles import Failures, Roles
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.ranks.cache_users import list_groups_without_breaker
 from yrnode.policy.revisions.report import collect_revision_reports

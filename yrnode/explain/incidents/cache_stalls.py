@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.incident import Problem
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.cache_users import lacks_breaker, list_workers_lost_with_etcd
 
 RECENT_S = 75.0

@@ -20,11 +20,12 @@ from dataclasses import replace
 from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import Reason
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Certainty, FaultReport, Incident
 from yrnode.model.known_errors import is_victim
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 
 SIMULTANEOUS_S = 0.5

@@ -10,11 +10,12 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult, CheckStatus, not_tested
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureError, FeatureEvidence
 from yrnode.model.group import Phase
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.stuck_starts import list_involved_groups
 
 FIRST_TESTS_S = 40.0

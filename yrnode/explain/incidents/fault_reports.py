@@ -6,12 +6,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
+from yrnode.model.facts import ComponentView, Connection, GroupView, NodeAbsence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import FaultReport
 from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
-from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.ranks.error_causes import classify_rank_error

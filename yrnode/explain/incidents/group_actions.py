@@ -6,9 +6,10 @@ from dataclasses import replace
 
 from yrnode.explain.incidents import culprit, fault_reports, group_incident
 from yrnode.model.action import Action, PublishPhase, WriteRecords
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupOperation, GroupRecord
 from yrnode.model.incident import Incident
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.components import phase
 from yrnode.policy.group import coupling, decision

@@ -12,11 +12,12 @@ from yrnode.explain.status.requests_in_flight import count_lost_requests
 from yrnode.model.action import WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.engine_recovery import EngineRecovery
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.incident import Affected, Certainty, Incident, NodeTime
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import DAY_S
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.operator_requests import is_paused

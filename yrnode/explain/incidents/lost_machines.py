@@ -15,12 +15,13 @@ from yrnode.explain.status.requests_in_flight import count_lost_requests
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Affected, Incident, IncidentSummary
 from yrnode.model.layout import ETCD_COMPONENT, KEEPALIVED, ROUTER
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.node_groups import get_node_groups
 from yrnode.policy.cluster.operator_requests import is_stopped

@@ -10,9 +10,10 @@ from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.start_advice import attach_history
 from yrnode.explain.incidents.unreachable_ranks import list_lasting_failures
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy import published_health
 from yrnode.policy.published_health import create_problem, sort_problems

@@ -7,12 +7,13 @@ from dataclasses import replace
 
 from yrnode.explain.incidents import culprit, fault_reports, group_incident
 from yrnode.explain.status.requests_in_flight import count_lost_requests
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.incident import Affected, Incident, IncidentSummary
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.routing.relay_state import list_deadly_requests
 

@@ -15,11 +15,12 @@ from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.explain.incidents.problems import list_problems, merge_full_disks
 from yrnode.explain.incidents.routers import evaluate_routers
 from yrnode.model.cause import Reason
+from yrnode.model.facts import Connection
 from yrnode.model.group import GroupKind
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Affected, IncidentSummary, Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.published_health import list_routed_groups
 
 START_GRACE_S = 30.0

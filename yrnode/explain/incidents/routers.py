@@ -18,10 +18,11 @@ from yrnode.explain.incidents.parts import (
 from yrnode.explain.incidents.problems import find_service_failure
 from yrnode.explain.incidents.unreachable_ranks import explain_unreachable_groups
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Connection
 from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.node_faults import is_about_router, read_faults
 from yrnode.policy.components import routers
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import KeyParams
+from yrnode.model.facts import ComponentView
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.named_key import OUTDATED_RELAY
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.shared_caches import find_sharing_ranks
 
 _MESSAGE = "may let API keys share a prefix cache"

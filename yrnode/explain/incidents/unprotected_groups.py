@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.protection import MissingProtections, Protection
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.revisions.key_collisions import describe_key_collisions, find_key_collisions
 
 

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 from yrnode.explain.incidents.parts import is_ready_for_requests
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ReplicaFailure
 from yrnode.model.layout import ROUTER
-from yrnode.model.snapshot import NodeProblem, ReplicaFailure, Snapshot
+from yrnode.model.snapshot import NodeProblem, Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.policy.routing.backends import describe_probe_failure
 

@@ -14,9 +14,10 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from yrnode.model.cache_breaker import BreakerReport
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 
 DEFAULT_WINDOW_S = 60.0
 MIN_WINDOW_S = 10.0

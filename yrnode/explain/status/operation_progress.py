@@ -8,10 +8,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from yrnode.explain.status import readiness
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupState, Phase
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import phase
 
 SAVED_START_COUNT = 5

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol
 from yrnode.policy.components import component

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState, Tier
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components.component import get_loss, should_run
 from yrnode.policy.components.services import list_dependent_groups
 

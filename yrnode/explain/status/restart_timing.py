@@ -13,9 +13,10 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import component as component_policy
 from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
 

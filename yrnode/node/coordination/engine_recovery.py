@@ -15,9 +15,10 @@ from yrnode.config.layout import list_group_backends
 from yrnode.model.check_params import PromptParams
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.engine_recovery import EnginePoll, EngineState, EngineStatus
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord
 from yrnode.model.routing import Backend
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import find_unused_port

@@ -16,10 +16,10 @@ from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.event import EventType
+from yrnode.model.facts import Connection
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import CurrentRevision, get_number, name_revision
-from yrnode.model.snapshot import Connection
 from yrnode.node.coordination.etcd_monitor import HARMLESS_OUTAGE_S
 from yrnode.node.coordination.node_prober import probe_port
 from yrnode.node.state import NodeState

@@ -11,7 +11,8 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
-from yrnode.model.snapshot import ETCD_UNREACHABLE, Failure, WriteRejection
+from yrnode.model.facts import Failure, WriteRejection
+from yrnode.model.snapshot import ETCD_UNREACHABLE
 from yrnode.node.problems import report_problems
 from yrnode.node.rejected_writes import build_grant_commands
 from yrnode.node.state import NodeState

@@ -14,9 +14,9 @@ from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.model.action import AcceptRequest, PublishPhase, SaveRecord, SaveRollout, Write
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import RECORD_EVENTS, EventType
+from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.revision import RolloutState, name_revision
-from yrnode.model.snapshot import GroupView
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.operator import operator_requests

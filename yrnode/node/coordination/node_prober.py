@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server, get_server_address, get_server_socket, list_group_servers, list_node_groups
 from yrnode.model.check_result import CheckStatus
-from yrnode.model.snapshot import Connection
+from yrnode.model.facts import Connection
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks.http import classify_request_error
 from yrnode.util.timing import run_with_timeout

@@ -26,8 +26,8 @@ from yrnode.model import feature
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView
 from yrnode.model.identity import DaemonIdentity
-from yrnode.model.snapshot import ComponentView
 from yrnode.node import background, deploy_watch, detectors, traffic_watch
 from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor

@@ -13,10 +13,10 @@ from dataclasses import replace
 from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.runner.component_runner import ComponentRunner, Runners
 from yrnode.node.state import NodeState

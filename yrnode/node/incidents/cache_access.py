@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from yrnode.model.cache_keys import CacheKeys, find_cache_keys
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import PAST_STARTUP, Tier
-from yrnode.model.snapshot import ComponentView
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.components.cache_keys import choose_keys, find_worker

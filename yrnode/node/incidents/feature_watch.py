@@ -14,11 +14,12 @@ from yrnode.injected.cache_plugin.settings import PLUGIN
 from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.check_params import PromptParams
 from yrnode.model.check_result import CheckStatus
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureError, FeatureEvidence
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import truncate_text
 from yrnode.model.protection import MissingProtections
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.incidents.rank_protections import RankProtections
 from yrnode.node.state import NodeState

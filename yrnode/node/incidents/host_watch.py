@@ -13,10 +13,11 @@ from dataclasses import dataclass, field, replace
 
 from yrnode.model.cause import START_FAILURES, Cause, Reason
 from yrnode.model.check_result import fail, ok
+from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.npu import Npu, NpuReading
-from yrnode.model.snapshot import ComponentView, NodeProblem
+from yrnode.model.snapshot import NodeProblem
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState

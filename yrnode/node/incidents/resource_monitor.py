@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.explain.incidents import low_resources
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.resources import ResourceUse
-from yrnode.model.snapshot import ComponentView
 from yrnode.node.incidents.resource_readings import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from yrnode.model.facts import ComponentView
 from yrnode.model.resources import Resource, ResourceUse
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.units import MB
 from yrnode.process import process_table
 from yrnode.process.control_group import ControlGroup, read_numbers

@@ -6,8 +6,9 @@ import asyncio
 import time
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.problems import report_problems
 from yrnode.node.runner.runner_set import RunnerSet
 from yrnode.node.state import NodeState

@@ -21,10 +21,10 @@ from dataclasses import replace
 
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView
 from yrnode.model.known_errors import PROCESS_DIED, name_error
 from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import shorten_text
-from yrnode.model.snapshot import ComponentView
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
 from yrnode.programs.base.preflight.command import run_command

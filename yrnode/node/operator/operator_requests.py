@@ -67,24 +67,24 @@ def create_causes(node_state: NodeState, verb: str, requester: Requester, reason
 
 def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: bool) -> ImpactJson:
     verb = request.verb
-    snapshot = request.snapshot
-    layouts = snapshot.group_layouts
-    components = snapshot.components.values()
+    facts = request.facts
+    layouts = facts.group_layouts
+    components = facts.components.values()
     groups, nodes = impacts.find_scope(request, impact)
-    started = {*groups, *(snapshot.components[name].spec.rollout_target for name in impact.components)}
+    started = {*groups, *(facts.components[name].spec.rollout_target for name in impact.components)}
     others = [c for c in components if c.name not in impact.components]
-    unhealthy = [c for c in components if should_run(c, snapshot) and c.state in _HEALED_STATES]
-    other_routers = routers.list_other_serving_routers(snapshot.node_name, snapshot)
+    unhealthy = [c for c in components if should_run(c, facts) and c.state in _HEALED_STATES]
+    other_routers = routers.list_other_serving_routers(facts.node_name, facts)
     cache_users: list[str] = []
     cache_notes: list[str] = []
     if workers := _list_stopping_workers(request, impact):
         with background.continue_after_error("impact on the cache"):
-            cache_users = worker_impact.list_affected_groups(groups, snapshot)
-            cache_notes = worker_impact.describe_worker_stop(cache_users, workers, snapshot)
+            cache_users = worker_impact.list_affected_groups(groups, facts)
+            cache_notes = worker_impact.describe_worker_stop(cache_users, workers, facts)
     typical_s = None
     if verb.starts:
         with background.continue_after_error("estimate of a start"):
-            typical_s = estimate_start_time(impact.components, groups, snapshot)
+            typical_s = estimate_start_time(impact.components, groups, facts)
     return {
         "request": verb.name,
         "target": request.target,
@@ -99,32 +99,32 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
         "ranks": sum(layouts[name].rank_count for name in groups if name in layouts),
         "typical_s": typical_s,
         "unhealthy_components": [f"{c.name} ({c.state.value})" for c in unhealthy] if verb is RESUME else [],
-        "paused": list_paused_targets(snapshot),
-        "revision_notes": list_revision_notes(verb.name, started, snapshot) if verb in (START, RESTART) else [],
+        "paused": list_paused_targets(facts),
+        "revision_notes": list_revision_notes(verb.name, started, facts) if verb in (START, RESTART) else [],
         "obstacles": list_obstacles(request),
         "router_hands_over": ROUTER in impact.components and bool(other_routers),
-        "postponed": not (snapshot.etcd_available and snapshot.cluster_synced) and bool(groups),
+        "postponed": not (facts.etcd_available and facts.cluster_synced) and bool(groups),
         "accepted": accepted,
     }
 
 
 def list_successors(request: ResolvedRequest) -> list[str]:
     """Return the components that the request replaces without a stop."""
-    snapshot = request.snapshot
-    components = (snapshot.components[name] for name in request.singles if request.verb is RESTART)
-    return [c.name for c in components if should_run(c, snapshot) and restarts_by_successor(c, snapshot)]
+    facts = request.facts
+    components = (facts.components[name] for name in request.singles if request.verb is RESTART)
+    return [c.name for c in components if should_run(c, facts) and restarts_by_successor(c, facts)]
 
 
 def _list_stopping_workers(request: ResolvedRequest, impact: impacts.Impact) -> tuple[str, ...]:
     """Return the nodes whose cache workers the request interrupts."""
-    snapshot = request.snapshot
-    cache = snapshot.group_layouts.get(CACHE_GROUP)
+    facts = request.facts
+    cache = facts.group_layouts.get(CACHE_GROUP)
     if cache is None or request.verb not in (STOP, RESTART, DRILL):
         return ()
     if CACHE_GROUP in impact.groups:
         return cache.nodes
-    has_worker = any(snapshot.components[name].spec.cache_group for name in impact.components)
-    return (snapshot.node_name,) if has_worker else ()
+    has_worker = any(facts.components[name].spec.cache_group for name in impact.components)
+    return (facts.node_name,) if has_worker else ()
 
 
 def apply_request(
@@ -166,7 +166,7 @@ def _stop_groups(
         drained = [request.target] if drained and request.target not in node_state.absent_nodes else []
     command = replace(command, id=secrets.token_hex(4)) if command else None
     for name in targets:
-        waits = name in drained and not is_stopped(name, request.snapshot)
+        waits = name in drained and not is_stopped(name, request.facts)
         record_request(node_state, name, cause, run=waits, drain_s=drain_s if waits else 0.0, command=command)
 
 

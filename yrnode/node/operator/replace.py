@@ -11,11 +11,12 @@ from yrnode.config.error_messages import suggest_word
 from yrnode.interface.doc import Doc
 from yrnode.model.action import WriteReplacements
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.facts import Connection
 from yrnode.model.group import Phase
 from yrnode.model.identity import Requester
 from yrnode.model.layout import ROUTER
 from yrnode.model.limits import Delay, Name, Text
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.operator.operator_requests import create_causes, record_request
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.operator_requests import is_stopped

@@ -11,8 +11,9 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
+from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureEvidence
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.model.units import MB

@@ -11,9 +11,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.explain.status.start_phases import advance_start
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rank_start import RankStart, StartMarker, StartOutcome, StartPhase
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.runner.start_times import compute_command_digest
 from yrnode.node.state import NodeState

@@ -7,13 +7,14 @@ from dataclasses import replace
 
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import KnownNames
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import RolloutState
 from yrnode.model.rollout_target import StatePlace
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS
 from yrnode.policy.group.cache_nodes import add_nodes_with_ranks

@@ -23,10 +23,10 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorCommand, OperatorRequest
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
+from yrnode.model.facts import Connection
 from yrnode.model.identity import Requester
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, DrainStatus
-from yrnode.model.snapshot import Connection
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.operator import operator_requests
@@ -123,7 +123,7 @@ class Draining:
         if not dry_run and has_effect:
             cause, origin = operator_requests.create_causes(self._node_state, "drain", requester, reason)
             command = OperatorCommand("drain", state.redact(reason))
-            was_stopped = is_stopped(target, request.snapshot)
+            was_stopped = is_stopped(target, request.facts)
             drain_s = 0.0 if was_stopped else timeout_s
             operator_requests.record_request(self._node_state, target, cause, drain_s=drain_s, command=command)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)

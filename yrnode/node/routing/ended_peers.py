@@ -11,9 +11,10 @@ from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.injected.middleware.switch import ENDED_PEERS_FILE
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.routing.ended_ranks import has_ended
 from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups

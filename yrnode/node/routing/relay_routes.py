@@ -24,7 +24,7 @@ VLLM_ROUTER_TIMEOUT_S = 1800
 def build_routes(cluster: Cluster, backends: Collection[Backend] | None) -> RelayRoutes:
     """Return the models and ranks that the relay routes to.
 
-    `cluster`: with the revisions that run. `backends`: see `NodeView.relay_backends`.
+    `cluster`: with the revisions that run. `backends`: see `FactView.relay_backends`.
     """
     routes = _describe_groups(cluster)
     if backends is None:

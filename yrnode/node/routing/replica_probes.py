@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import is_spread_by_ray, list_group_nodes, list_group_servers
+from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import Phase
-from yrnode.model.snapshot import Connection, ReplicaFailure
 from yrnode.node.coordination.node_prober import get_open_port
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.state import NodeState

@@ -8,10 +8,11 @@ import aiohttp
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_inner_router_url, list_backends, list_router_urls
+from yrnode.model.facts import Connection
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import Backend
-from yrnode.model.snapshot import Connection, NodeView
+from yrnode.model.snapshot import NodeView
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.programs.router.router_api import RouterClient
 from yrnode.programs.router.router_spec import create_client

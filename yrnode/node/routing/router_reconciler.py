@@ -10,11 +10,12 @@ from dataclasses import dataclass, field, replace
 from yrnode.config.layout import get_router_url
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.node import background
 from yrnode.node.routing.router_access import RouterAccess
@@ -143,7 +144,7 @@ class RouterReconciler:
         if relay_inputs != self._relay_inputs:
             self._relay_inputs = relay_inputs
             self._node_state.relay_wake.set()
-        inputs = (desired, snapshot.delivered_backends, router and (router.instance, router.state))
+        inputs = (desired, self._node_state.delivered_backends, router and (router.instance, router.state))
         if inputs != self._last_inputs:
             self._last_inputs = inputs
             self._set_desired_backends(desired)

@@ -13,10 +13,11 @@ from concurrent.futures import Future
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.facts import ComponentView
 from yrnode.model.layout import ROUTER
 from yrnode.model.remedy import LadderReport
 from yrnode.model.routing import Backend
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.routing.draining import Draining

@@ -14,9 +14,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from yrnode.config.local_node import find_interface
+from yrnode.model.facts import Connection
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.coordination.node_prober import probe_port
 from yrnode.node.state import NodeState

@@ -32,8 +32,9 @@ from functools import partial
 from yrnode.explain.incidents.fault_reports import add_logged_error, answers_with_errors
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.succession import Succession
 from yrnode.node import background

@@ -14,8 +14,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.explain.incidents.low_resources import mark_low
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok
+from yrnode.model.facts import MountOutage
 from yrnode.model.resources import ResourceUse
-from yrnode.model.snapshot import MountOutage
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check, remove_node_check
 from yrnode.node.state import NodeState

@@ -14,8 +14,9 @@ from typing import Annotated
 from pydantic import Field
 
 from yrnode.explain.status.operation_progress import SAVED_START_COUNT, compute_typical_time
+from yrnode.model.facts import GroupView, StartTimes
 from yrnode.model.group import GroupState
-from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.store.saved_file import SavedFile

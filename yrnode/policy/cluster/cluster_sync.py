@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from yrnode.model.cluster import ClusterState
-from yrnode.model.snapshot import GroupView
+from yrnode.model.facts import GroupView
 
 LEASE_TTL_S = 5
 """A node's keys expire this long after its last sign of life."""

@@ -7,16 +7,16 @@ components first, so that a later daemon still adopts those that run. Until it f
 from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Connection, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.replacement import Replacement, Replacements
-from yrnode.model.snapshot import Connection, GroupView, Snapshot
 
 
-def choose_replacements(snapshot: Snapshot) -> Replacements:
+def choose_replacements(facts: Facts) -> Replacements:
     """Return the ones that count. It is this node's own object if it has them."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     own = revisions.replacements
-    stored = snapshot.cluster.replacements
+    stored = facts.cluster.replacements
     if stored.count < own.count or stored.history[-1:] == own.history[-1:]:
         return own
     # A single node has nothing to exchange, and every user of its host may write to its etcd.
@@ -24,53 +24,53 @@ def choose_replacements(snapshot: Snapshot) -> Replacements:
     return own if current is None or (len(current.nodes) == 1 and not revisions.is_provisional) else stored
 
 
-def is_agreed(snapshot: Snapshot) -> bool:
+def is_agreed(facts: Facts) -> bool:
     """Whether this node has the replacements that count, and etcd has lost none of them."""
-    own = snapshot.revisions.replacements
-    return choose_replacements(snapshot) is own and own.count <= snapshot.cluster.replacements.count
+    own = facts.revisions.replacements
+    return choose_replacements(facts) is own and own.count <= facts.cluster.replacements.count
 
 
-def find_own_replacement(snapshot: Snapshot) -> Replacement | None:
+def find_own_replacement(facts: Facts) -> Replacement | None:
     """Return a replacement that changes the roles of this node, and that it does not follow yet."""
-    own = snapshot.revisions.replacements
-    chosen = choose_replacements(snapshot)
+    own = facts.revisions.replacements
+    chosen = choose_replacements(facts)
     if chosen is own:
         return None
     # etcd may have lost some, and have got others with their numbers.
     undone = (step for step in own.history if step.number >= chosen.history[0].number and step not in chosen.history)
     added = (step for step in chosen.history if step not in own.history)
-    return next((step for step in (*added, *undone) if snapshot.node_name in (step.old, step.new)), None)
+    return next((step for step in (*added, *undone) if facts.node_name in (step.old, step.new)), None)
 
 
-def choose_usable_replacements(snapshot: Snapshot) -> Replacements:
+def choose_usable_replacements(facts: Facts) -> Replacements:
     """Return the ones that this node should render its revisions with now."""
-    must_wait = find_own_replacement(snapshot) is not None and not snapshot.is_fully_stopped
-    return snapshot.revisions.replacements if must_wait else choose_replacements(snapshot)
+    must_wait = find_own_replacement(facts) is not None and not facts.is_fully_stopped
+    return facts.revisions.replacements if must_wait else choose_replacements(facts)
 
 
-def find_stop_cause(snapshot: Snapshot) -> Cause | None:
+def find_stop_cause(facts: Facts) -> Cause | None:
     """Return why all components of this node stop, if they do."""
-    step = find_own_replacement(snapshot)
+    step = find_own_replacement(facts)
     return Cause(Reason.OPERATOR, f"{step.new} replaces {step.old}") if step else None
 
 
-def list_replaced_nodes(record: GroupRecord, snapshot: Snapshot) -> dict[str, str]:
+def list_replaced_nodes(record: GroupRecord, facts: Facts) -> dict[str, str]:
     """Return the nodes that were replaced after the group's last start, each with its successor.
 
     No start waits for them: they were lost or drained, and no router has their ranks.
     """
-    history = snapshot.revisions.replacements.history
+    history = facts.revisions.replacements.history
     return {step.old: step.new for step in history if step.number > record.replacements and step.old in record.nodes}
 
 
-def find_restart_cause(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_restart_cause(group: GroupView, facts: Facts) -> Cause | None:
     """Return a cause if the running generation has other nodes than its layout here. No rank starts for it."""
     record = group.record
-    has_replacements = record.replacements or snapshot.revisions.replacements.history
-    if not has_replacements or group.kind is not GroupKind.SERVING or snapshot.revisions.is_outdated(group.name):
+    has_replacements = record.replacements or facts.revisions.replacements.history
+    if not has_replacements or group.kind is not GroupKind.SERVING or facts.revisions.is_outdated(group.name):
         return None
-    for old, new in list_replaced_nodes(record, snapshot).items():
-        if old in snapshot.absent_nodes and snapshot.absent_nodes[old].connection is Connection.NO_ANSWER:
+    for old, new in list_replaced_nodes(record, facts).items():
+        if old in facts.absent_nodes and facts.absent_nodes[old].connection is Connection.NO_ANSWER:
             return Cause(Reason.NODE_LOST, "lost its power or its network", f"{new} has replaced it", node=old)
         return Cause(Reason.NODE_LOST, f"was replaced by {new}", node=old)
     if record.nodes != group.nodes:

@@ -8,9 +8,9 @@ from yrnode.model.action import PublishRequest, RemoveFence, WriteRecords
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterState, OperatorRequest
 from yrnode.model.conditions import Condition, KeyUnchanged, NoLaterRequest, RingUnused, SameData
+from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord
 from yrnode.model.replacement import REPLACEMENTS
-from yrnode.model.snapshot import GroupView, Snapshot
 
 
 def write_records(
@@ -18,14 +18,14 @@ def write_records(
     group: GroupView,
     cause: Cause,
     record: GroupRecord,
-    snapshot: Snapshot,
+    facts: Facts,
     coupled_records: Mapping[str, GroupRecord] | None = None,
 ) -> WriteRecords:
     """Build a compare-and-swap write of the group's records.
 
     If several nodes decide on the same records, only one succeeds.
     """
-    cluster = snapshot.cluster
+    cluster = facts.cluster
     coupled_records = coupled_records or {}
     conditions: list[Condition] = [require_record(name, cluster) for name in (group.name, *coupled_records)]
     if operation is not GroupOperation.RESTORE_RECORD:
@@ -44,14 +44,14 @@ def publish_request(target: str, request: OperatorRequest, cluster: ClusterState
     return PublishRequest(target, request, (KeyUnchanged("request", target, stored.mod_revision if stored else 0),))
 
 
-def remove_fence(cause: Cause, snapshot: Snapshot) -> RemoveFence:
+def remove_fence(cause: Cause, facts: Facts) -> RemoveFence:
     """Build the write that removes this node's fence.
 
     It fails if a record has changed, because a group may have started meanwhile, relying on the fence.
     """
-    node = snapshot.node_name
-    cluster = snapshot.cluster
-    records = (require_record(name, cluster) for name in snapshot.groups if name in cluster.records)
+    node = facts.node_name
+    cluster = facts.cluster
+    records = (require_record(name, cluster) for name in facts.groups if name in cluster.records)
     return RemoveFence(node, cause, (KeyUnchanged("fence", node, cluster.fences[node].mod_revision), *records))
 
 

@@ -18,29 +18,29 @@ from collections.abc import Iterable
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
+from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.layout import find_cache
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
-from yrnode.model.snapshot import ComponentView, Connection, GroupView, Snapshot
 from yrnode.policy.components import mounts
 
 RING_CHECK: CheckName = "ring"
 
 
-def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_failure(group: GroupView, facts: Facts) -> Cause | None:
     """Return why all workers must restart, if they must."""
     expected = group.record.etcd_data_id
-    found = snapshot.cluster.etcd_data_id
-    if not snapshot.etcd_available or not found or snapshot.write_rejection is not None:
+    found = facts.cluster.etcd_data_id
+    if not facts.etcd_available or not found or facts.write_rejection is not None:
         return None
     if expected and expected != found:
         message = "etcd lost its data, and with it the workers' ring"
         return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
-    if snapshot.settings.only_exits:
+    if facts.settings.only_exits:
         return None
     for name in group.members:
-        worker = snapshot.components[name]
-        is_working = worker.state in PAST_STARTUP and mounts.find_blocking_mount(worker, snapshot) is None
+        worker = facts.components[name]
+        is_working = worker.state in PAST_STARTUP and mounts.find_blocking_mount(worker, facts) is None
         if is_working and worker.has_failed(RING_CHECK):
             detail = worker.get_result(RING_CHECK).detail
             return Cause(Reason.RING_LOST, "is missing in the workers' ring", detail, name)
@@ -53,41 +53,41 @@ def is_stopping_for_new_ring(worker: ComponentView, group: GroupView, node: str)
     return is_restart and group.must_stop(worker) and node in group.nodes
 
 
-def list_silent_workers(snapshot: Snapshot) -> list[str]:
+def list_silent_workers(facts: Facts) -> list[str]:
     """Return the nodes whose workers a router's node deregisters: they are absent from etcd, and do not answer.
 
     The ring drops a worker only some time after its lease has ended. Until then its keys stall the other replicas.
     """
-    layout = snapshot.router_layout
-    cache = snapshot.group_layouts.get(find_cache(snapshot.group_layouts))
-    if cache is None or not layout.replicas or snapshot.node_name not in layout.nodes or not snapshot.cluster_synced:
+    layout = facts.router_layout
+    cache = facts.group_layouts.get(find_cache(facts.group_layouts))
+    if cache is None or not layout.replicas or facts.node_name not in layout.nodes or not facts.cluster_synced:
         return []
-    probed = {f.node for f in snapshot.replica_failures if f.connection is Connection.NO_ANSWER and f.has_answered}
+    probed = {f.node for f in facts.replica_failures if f.connection is Connection.NO_ANSWER and f.has_answered}
     return [
         node
-        for node, absence in snapshot.absent_nodes.items()
+        for node, absence in facts.absent_nodes.items()
         if node in cache.node_set and (node in probed or absence.connection is Connection.NO_ANSWER)
     ]
 
 
-def may_start_worker(worker: ComponentView, group: GroupView, snapshot: Snapshot) -> bool:
+def may_start_worker(worker: ComponentView, group: GroupView, facts: Facts) -> bool:
     """Whether the cache group was started with the present data in etcd, as read after the worker stopped."""
-    if not snapshot.cluster_synced or needs_newer_read([worker], snapshot.synced_at, snapshot.etcd_status_since):
+    if not facts.cluster_synced or needs_newer_read([worker], facts.synced_at, facts.etcd_status_since):
         return False
     record = group.record
-    if worker.group_generation != record.generation and _has_outgoing_writer(snapshot):
+    if worker.group_generation != record.generation and _has_outgoing_writer(facts):
         return False
-    return record.state is GroupState.RUNNING and record.etcd_data_id in ("", snapshot.cluster.etcd_data_id)
+    return record.state is GroupState.RUNNING and record.etcd_data_id in ("", facts.cluster.etcd_data_id)
 
 
-def _has_outgoing_writer(snapshot: Snapshot) -> bool:
+def _has_outgoing_writer(facts: Facts) -> bool:
     """Whether a rank that writes to the cache is still stopping on this node.
 
     A rank that is still stopping would reconnect, and could store its blocks in the emptied cache.
     """
-    users = {name for name, layout in snapshot.group_layouts.items() if layout.block_format}
-    writers = (group for name, group in snapshot.groups.items() if name in users)
-    return any(m.state in WITH_PROCESS and g.must_stop(m) for g in writers for m in snapshot.list_members(g))
+    users = {name for name, layout in facts.group_layouts.items() if layout.block_format}
+    writers = (group for name, group in facts.groups.items() if name in users)
+    return any(m.state in WITH_PROCESS and g.must_stop(m) for g in writers for m in facts.list_members(g))
 
 
 def needs_newer_read(components: Iterable[ComponentView], synced_at: float, etcd_status_since: float) -> bool:

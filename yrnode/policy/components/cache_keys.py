@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from yrnode.model.cache_keys import CacheKeys, find_cache_keys
+from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import ComponentSpec
 
 Components = Mapping[str, ComponentView]

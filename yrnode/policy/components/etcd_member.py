@@ -21,9 +21,9 @@ from yrnode.model.etcd_member import (
     PeerPortStatus,
     SavedMembership,
 )
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.snapshot import ComponentView, Snapshot
 
 QUORUM_CHECK: CheckName = "quorum"
 UNREACHABLE_TIMEOUT_S = 10.0
@@ -73,9 +73,9 @@ def choose_membership_notice(view: EtcdMemberView) -> MembershipNotice | None:
     return MembershipNotice.NEW
 
 
-def has_working_replicas(component: ComponentView, snapshot: Snapshot) -> bool:
+def has_working_replicas(component: ComponentView, facts: Facts) -> bool:
     """Whether other nodes replace this component while it does not run: an etcd member whose cluster has a quorum."""
-    return component.spec.replicas > 1 and snapshot.etcd_available
+    return component.spec.replicas > 1 and facts.etcd_available
 
 
 def find_membership_failure(component: ComponentView) -> Cause | None:

@@ -17,11 +17,11 @@ from collections.abc import Collection, Sequence
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberOperation, EtcdMemberStep, PeerUrls
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
 from yrnode.model.revision import ConfigChange
-from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster import replacements
 from yrnode.policy.components.etcd_member import create_step, describe_members, get_quorum_size
 
@@ -29,28 +29,28 @@ LEFT_CAUSE = Cause(Reason.OPERATOR, "etcd.nodes no longer has this node")
 STOP_ADVICE = "stop yrnode on all nodes, run yrnode apply --local FILE on each, and start them"
 
 
-def list_members(snapshot: Snapshot) -> tuple[str, ...]:
+def list_members(facts: Facts) -> tuple[str, ...]:
     """Return `etcd.nodes` of the current revision."""
-    return snapshot.names.component_nodes.get(ETCD_COMPONENT, ())
+    return facts.names.component_nodes.get(ETCD_COMPONENT, ())
 
 
-def has_current_nodes(snapshot: Snapshot) -> bool:
+def has_current_nodes(facts: Facts) -> bool:
     """Whether this node is known to have the same `etcd.nodes` as the others."""
-    stored = snapshot.cluster.current_revision
-    has_revision = stored is None or stored.id == snapshot.revisions.current
-    return snapshot.cluster_synced and has_revision and replacements.is_agreed(snapshot)
+    stored = facts.cluster.current_revision
+    has_revision = stored is None or stored.id == facts.revisions.current
+    return facts.cluster_synced and has_revision and replacements.is_agreed(facts)
 
 
-def is_member_ready(node: str, snapshot: Snapshot) -> bool:
-    reported = snapshot.cluster.get_component_report(node, ETCD_COMPONENT)
+def is_member_ready(node: str, facts: Facts) -> bool:
+    reported = facts.cluster.get_component_report(node, ETCD_COMPONENT)
     return reported is not None and reported.state is ComponentState.READY
 
 
-def find_unsafe_change(voters: Sequence[str], new: Sequence[str], snapshot: Snapshot) -> str:
+def find_unsafe_change(voters: Sequence[str], new: Sequence[str], facts: Facts) -> str:
     """Return why a running etcd cannot go from the nodes of its voting members to `new`, or an empty string."""
     leaving = [node for node in voters if node not in new]
     staying = [node for node in voters if node in new]
-    unready = [node for node in staying if not is_member_ready(node, snapshot)]
+    unready = [node for node in staying if not is_member_ready(node, facts)]
     if leaving and len(voters) == 1:
         return f"the only member cannot leave {voters[0]}; first add two members, then replace this one"
     if len(new) < len(voters):
@@ -59,10 +59,10 @@ def find_unsafe_change(voters: Sequence[str], new: Sequence[str], snapshot: Snap
         return f"{' and '.join(leaving)} would leave together; replace one member at a time"
     if leaving and len(staying) == 1:
         return f"the member on {leaving[0]} cannot leave before a third one has joined"
-    is_growing = len(new) > len(list_members(snapshot))
+    is_growing = len(new) > len(list_members(facts))
     if unready and (is_growing or len(staying) - len(unready) < get_quorum_size(len(voters))):
         return f"the member on {unready[0]} is not ready, and this change needs it; repair or replace it first"
-    if is_growing and (absent := [node for node in new if node not in snapshot.cluster.nodes]):
+    if is_growing and (absent := [node for node in new if node not in facts.cluster.nodes]):
         # Two of three members would tolerate no loss, and depend on two machines.
         return f"node {absent[0]} is absent; first add it to nodes and start yrnode there, then add it to etcd.nodes"
     return ""
@@ -92,21 +92,21 @@ def decide_running_step(
     return create_step(EtcdMemberOperation.REMOVE_MEMBER, message, members, former.id)
 
 
-def has_left(component: ComponentView, snapshot: Snapshot) -> bool:
+def has_left(component: ComponentView, facts: Facts) -> bool:
     """Whether the component is a member that has to stop for good. It keeps its vote until its successor is ready."""
-    members = list_members(snapshot)
-    if component.tier is not Tier.ETCD or not members or snapshot.node_name in members:
+    members = list_members(facts)
+    if component.tier is not Tier.ETCD or not members or facts.node_name in members:
         return False
     has_ended = component.state not in RUNNING or component.exit_cause is not None
-    return has_ended or all(is_member_ready(node, snapshot) for node in members)
+    return has_ended or all(is_member_ready(node, facts) for node in members)
 
 
-def find_outdated_endpoints(record: GroupRecord, snapshot: Snapshot) -> ConfigChange | None:
+def find_outdated_endpoints(record: GroupRecord, facts: Facts) -> ConfigChange | None:
     """Return the change of `etcd.nodes` since the cache has started. A worker reads them only at its start."""
-    rendered = snapshot.revisions.rendered
+    rendered = facts.revisions.rendered
     revision = rendered.get(record.rollout.revision)
     old = record.etcd_nodes or (revision.etcd_nodes if revision else ())
-    new = rendered[snapshot.revisions.current].etcd_nodes
+    new = rendered[facts.revisions.current].etcd_nodes
     if record.state is not GroupState.RUNNING or not old or set(old) == set(new):
         return None
     return ConfigChange("etcd.nodes", list(old), list(new))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
-from yrnode.model.snapshot import ComponentView
+from yrnode.model.facts import ComponentView
 from yrnode.model.spec import CheckSpec
 
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.memory import RetainedMemory
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.units import MB
 from yrnode.policy.components import component
 
@@ -46,14 +46,14 @@ def find_shortage(worker: ComponentView) -> Cause | None:
     return Cause(Reason.INSUFFICIENT_MEMORY, message, _describe_memory(worker, memory.retained), worker.name)
 
 
-def find_restart_cause(worker: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_restart_cause(worker: ComponentView, group: GroupView, facts: Facts) -> Cause | None:
     """Return why the group must restart, if that is what the worker needs for its start."""
     missing = get_missing_bytes(worker) if worker.state is ComponentState.CLEANING else 0
-    if not missing or worker.memory is None or component.find_unready_dependencies(worker, snapshot):
+    if not missing or worker.memory is None or component.find_unready_dependencies(worker, facts):
         return None
-    if snapshot.now < worker.memory.insufficient_since + _get_release_timeout_s(worker):
+    if facts.now < worker.memory.insufficient_since + _get_release_timeout_s(worker):
         return None
-    serving = [other for other in snapshot.groups.values() if other.kind is GroupKind.SERVING]
+    serving = [other for other in facts.groups.values() if other.kind is GroupKind.SERVING]
     ranks = {name for other in serving for name in other.members}
     # Memory that other processes map as well would not be freed.
     retained = [memory for memory in worker.memory.retained if memory.holders <= ranks]

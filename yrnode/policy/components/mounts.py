@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, Facts, MountOutage
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, MountOutage, Snapshot
 
 MAX_RECOVERY_S = 30.0
 """After an outage, checks may fail for as long as it has lasted, but at most for this long."""
@@ -24,23 +24,23 @@ def end_outage(outage: MountOutage, now: float) -> MountOutage:
     return replace(outage, ended_at=now, recovered_by=max(recovered_by, outage.recovered_by))
 
 
-def list_outages(component: ComponentView, snapshot: Snapshot) -> list[MountOutage]:
+def list_outages(component: ComponentView, facts: Facts) -> list[MountOutage]:
     """Return the component's directories that do not answer now."""
-    return [o for o in snapshot.mount_outages.values() if o.ended_at is None and component.name in o.components]
+    return [o for o in facts.mount_outages.values() if o.ended_at is None and component.name in o.components]
 
 
-def find_blocking_mount(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+def find_blocking_mount(component: ComponentView, facts: Facts) -> Cause | None:
     """Return a cause if a present or recent outage explains that the component does not work."""
-    for outage in snapshot.mount_outages.values():
-        is_recent = outage.ended_at is None or snapshot.now < outage.recovered_by
-        is_overdue = outage.ended_at is None and snapshot.now - outage.since >= MAX_EXCUSED_S
+    for outage in facts.mount_outages.values():
+        is_recent = outage.ended_at is None or facts.now < outage.recovered_by
+        is_overdue = outage.ended_at is None and facts.now - outage.since >= MAX_EXCUSED_S
         if is_recent and not is_overdue and component.name in outage.components:
             detail = f"for up to {MAX_EXCUSED_S:.0f} s"
             return Cause(Reason.MOUNT_UNRESPONSIVE, f"waits for {outage}; not restarted", detail, component.name)
     return None
 
 
-def is_stop_blocked(component: ComponentView, snapshot: Snapshot) -> bool:
+def is_stop_blocked(component: ComponentView, facts: Facts) -> bool:
     """Whether its processes have got SIGKILL, but its stop cannot be completed before a mount answers."""
-    is_overdue = snapshot.now - component.since > component.spec.stop_grace_s + KILL_MARGIN_S
-    return component.state is ComponentState.STOPPING and is_overdue and bool(list_outages(component, snapshot))
+    is_overdue = facts.now - component.since > component.spec.stop_grace_s + KILL_MARGIN_S
+    return component.state is ComponentState.STOPPING and is_overdue and bool(list_outages(component, facts))

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS
 from yrnode.model.cluster import ClusterState
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components import component, start_limit
 from yrnode.policy.ranks import collapses, wrong_answers
 from yrnode.policy.ranks.stuck_starts import is_stuck_here
@@ -18,35 +18,33 @@ from yrnode.policy.ranks.stuck_starts import is_stuck_here
 BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
 
 
-def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
+def build_report(group: GroupView, facts: Facts) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
-    phase, detail = _determine_phase(group, snapshot)
+    phase, detail = _determine_phase(group, facts)
     report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
     if phase is not Phase.READY:
-        report = replace(report, history=snapshot.start_histories.get(group.name))
+        report = replace(report, history=facts.start_histories.get(group.name))
     if phase is Phase.STARTING:
-        is_working = group.kind is GroupKind.SERVING and any(
-            map(start_limit.is_working, snapshot.list_members(group))
-        )
-        return replace(report, is_stuck=is_stuck_here(group, snapshot), is_working=is_working)
+        is_working = group.kind is GroupKind.SERVING and any(map(start_limit.is_working, facts.list_members(group)))
+        return replace(report, is_stuck=is_stuck_here(group, facts), is_working=is_working)
     if phase is not Phase.READY:
         return report
     report = replace(
         report,
-        holds_up_group=_holds_up_other_nodes(group, snapshot),
-        lacks_first_probes=collapses.lacks_first_probes(group, snapshot),
-        passed_despite=collapses.list_passed_despite(group, snapshot),
+        holds_up_group=_holds_up_other_nodes(group, facts),
+        lacks_first_probes=collapses.lacks_first_probes(group, facts),
+        passed_despite=collapses.list_passed_despite(group, facts),
     )
     if not group.record.rollout.may_return:
         return report
     # A revision that runs only because of `restarts.only_exits` must not become the good one.
-    is_spared = any(component.find_withheld_failure(member, snapshot) for member in snapshot.list_members(group))
-    fails_probes = is_spared or wrong_answers.find_failed_trial(group, snapshot) is not None
-    return replace(report, awaits_probes=wrong_answers.awaits_probes(group, snapshot), fails_probes=fails_probes)
+    is_spared = any(component.find_withheld_failure(member, facts) for member in facts.list_members(group))
+    fails_probes = is_spared or wrong_answers.find_failed_trial(group, facts) is not None
+    return replace(report, awaits_probes=wrong_answers.awaits_probes(group, facts), fails_probes=fails_probes)
 
 
-def _holds_up_other_nodes(group: GroupView, snapshot: Snapshot) -> bool:
-    results = (member.get_result("progress") for member in snapshot.list_members(group))
+def _holds_up_other_nodes(group: GroupView, facts: Facts) -> bool:
+    results = (member.get_result("progress") for member in facts.list_members(group))
     return len(group.record.nodes) > 1 and any("holds_up_group" in result.measurements for result in results)
 
 
@@ -58,18 +56,18 @@ def is_held_up_by_other_node(group: GroupView, cluster: ClusterState, cluster_sy
     )
 
 
-def is_published(group: GroupView, report: PhaseReport, snapshot: Snapshot) -> bool:
+def is_published(group: GroupView, report: PhaseReport, facts: Facts) -> bool:
     """Whether etcd has this report.
 
     The port and the faults are ignored, because they are added after the decision.
     """
-    published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)
+    published = facts.cluster.phase_reports(group.name).get(facts.node_name)
     return published is not None and replace(published, rpc_port=None, ended=()) == report
 
 
-def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
+def _determine_phase(group: GroupView, facts: Facts) -> tuple[Phase, str]:
     state = group.record.state
-    members = snapshot.list_members(group)
+    members = facts.list_members(group)
     running = [member for member in members if member.state in WITH_PROCESS]
     if group.kind is GroupKind.CACHE:
         is_stopping = bool(running) and state is not GroupState.RUNNING
@@ -79,9 +77,9 @@ def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
     if is_stopping:
         return Phase.STOPPING, ""
     if not members:
-        is_leaving = not snapshot.revisions.is_outdated(group.name)
+        is_leaving = not facts.revisions.is_outdated(group.name)
         return (Phase.CLEAN, "") if is_leaving else (Phase.STOPPING, "its revision is not loaded")
-    wanted = [member for member in members if component.should_run(member, snapshot)]
+    wanted = [member for member in members if component.should_run(member, facts)]
     if not wanted:
         return (Phase.STOPPING, "") if running else (Phase.STOPPED, _describe_stop_cause(members, group))
     if state is GroupState.FAILED:
@@ -91,7 +89,7 @@ def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
             return Phase.FAILED, str(replace(member.cleanup_blocker, component=member.name))
     if state is GroupState.RUNNING:
         return (Phase.READY if all(member.state in PAST_STARTUP for member in wanted) else Phase.STARTING), ""
-    unready = {member.name: component.find_unready_dependencies(member, snapshot) for member in wanted}
+    unready = {member.name: component.find_unready_dependencies(member, facts) for member in wanted}
     details = [f"{name} needs {', '.join(dependencies)}" for name, dependencies in unready.items() if dependencies]
     causes = {member.name: member.cause for member in wanted if member.cause and not member.is_clean}
     details += [f"{name} {cause.message}" for name, cause in causes.items() if cause.reason in HOST_PROBLEMS]

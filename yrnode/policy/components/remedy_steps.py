@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 from yrnode.model.cause import Cause
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.layout import ROUTER
 from yrnode.model.remedy import Step
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components.routers import list_present_routers
 
 
-def find_group_restart(group: GroupView, snapshot: Snapshot) -> Cause | None:
-    steps = _list_published_steps(snapshot)
+def find_group_restart(group: GroupView, facts: Facts) -> Cause | None:
+    steps = _list_published_steps(facts)
     return next((step.cause for step in steps if step.generations.get(group.name) == group.record.generation), None)
 
 
-def find_component_restart(component: ComponentView, snapshot: Snapshot) -> Cause | None:
-    steps = _list_published_steps(snapshot) if component.name == ROUTER else []
+def find_component_restart(component: ComponentView, facts: Facts) -> Cause | None:
+    steps = _list_published_steps(facts) if component.name == ROUTER else []
     return next((step.cause for step in steps if step.instance and step.instance == component.instance), None)
 
 
-def _list_published_steps(snapshot: Snapshot) -> list[Step]:
-    if snapshot.settings.only_exits:
+def _list_published_steps(facts: Facts) -> list[Step]:
+    if facts.settings.only_exits:
         # A step may be older than the setting.
         return []
-    return [node.ladder.step for node in list_present_routers(snapshot).values() if node.ladder.step]
+    return [node.ladder.step for node in list_present_routers(facts).values() if node.ladder.step]

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
+from yrnode.model.facts import Facts, FactView, GroupView
 from yrnode.model.limits import END
-from yrnode.model.snapshot import GroupView, NodeView, Snapshot
 
 FIRST_DELAY_S = 1.0
 MAX_DELAY_AFTER_SERVING_S = 10.0
@@ -46,9 +46,9 @@ def compute_backoff(failure_count: int, jitter: float, max_delay_s: float) -> fl
     return min(FIRST_DELAY_S * 2.0 ** min(failure_count - 2, 64) * (1 + MAX_JITTER * jitter), max_delay_s)
 
 
-def is_host_repaired(since: float, snapshot: Snapshot) -> bool:
+def is_host_repaired(since: float, facts: Facts) -> bool:
     """Whether a fault of the host has ended after a delay began, which ends that delay."""
-    history = snapshot.node_checks.get(HOST_CHECK)
+    history = facts.node_checks.get(HOST_CHECK)
     return history is not None and not history.failing and history.last_run_at >= since
 
 
@@ -61,7 +61,7 @@ def limit_group_delay(group: GroupView, max_delay_s: float) -> float:
 
 
 def decide_restart(
-    cause: Cause, failure_count: int, max_delay_s: float, snapshot: Snapshot, exemption: str = ""
+    cause: Cause, failure_count: int, max_delay_s: float, facts: Facts, exemption: str = ""
 ) -> RestartDecision:
     """Count a failure, and decide whether and when the restart follows.
 
@@ -71,7 +71,7 @@ def decide_restart(
     if cause.reason not in COUNTED_REASONS:
         return RestartDecision(cause, failure_count, RETRY_DELAY_S if cause.reason in HOST_PROBLEMS else 0.0)
     count = min(failure_count + 1, END - 1)
-    limit = snapshot.settings.restart_limit
+    limit = facts.settings.restart_limit
     is_damaged = cause.reason is Reason.DATA_CORRUPTED and count > DAMAGED_DATA_RESTARTS
     if cause.reason is Reason.CONFIGURATION or is_damaged:
         return RestartDecision(cause, count, None)
@@ -80,7 +80,7 @@ def decide_restart(
         return RestartDecision(_append(cause, f"not counted, because {exemption}"), failure_count, delay_s)
     if limit is not None and count > limit:
         return RestartDecision(_append(cause, f"restarts.limit of {limit} reached"), count, None)
-    delay_s = compute_backoff(count, snapshot.jitter, max_delay_s)
+    delay_s = compute_backoff(count, facts.jitter, max_delay_s)
     if delay_s:
         cause = _append(cause, f"{count} consecutive failures, restart delayed by {delay_s:.0f} s")
     return RestartDecision(cause, count, delay_s)
@@ -90,7 +90,7 @@ def _append(cause: Cause, text: str) -> Cause:
     return replace(cause, message=f"{cause.message}; {text}")
 
 
-def is_host_faulty(node: NodeView) -> bool:
+def is_host_faulty(node: FactView) -> bool:
     """Whether a check of the host has found a possible cause of the failing starts."""
     history = node.node_checks.get(HOST_CHECK)
     return history is not None and history.failing

@@ -11,27 +11,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.group import GroupState
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout
-from yrnode.model.snapshot import ComponentView, Snapshot
 
 
-def list_dependent_groups(service: str, snapshot: Snapshot) -> tuple[str, ...]:
+def list_dependent_groups(service: str, facts: Facts) -> tuple[str, ...]:
     """Return the groups that need the component. There are none unless it is a service."""
-    current = snapshot.revisions.rendered.get(snapshot.revisions.current)
+    current = facts.revisions.rendered.get(facts.revisions.current)
     return current.needed_by.get(service, ()) if current else ()
 
 
 def list_awaited_services(
-    group: str | None, snapshot: Snapshot, *, takes_current: bool = False
+    group: str | None, facts: Facts, *, takes_current: bool = False
 ) -> dict[str, tuple[str, ...]]:
     """Return by service the nodes on which it must be ready before the group starts.
 
     `takes_current`: the group will start with the current revision instead of its own.
     """
-    current = snapshot.revisions.rendered.get(snapshot.revisions.current)
+    current = facts.revisions.rendered.get(facts.revisions.current)
     if current is None:
         return {}
     awaited = {}
@@ -39,43 +39,43 @@ def list_awaited_services(
         if group is not None and group in groups:
             nodes = current.list_nodes(service)
             if not takes_current:
-                nodes = tuple(node for node in nodes if _is_needed(service, node, group, snapshot))
-            awaited[service] = tuple(node for node in nodes if node not in snapshot.cluster.fences) or nodes
+                nodes = tuple(node for node in nodes if _is_needed(service, node, group, facts))
+            awaited[service] = tuple(node for node in nodes if node not in facts.cluster.fences) or nodes
     return awaited
 
 
-def _is_needed(service: str, node: str, group: str, snapshot: Snapshot) -> bool:
-    revisions = snapshot.revisions
+def _is_needed(service: str, node: str, group: str, facts: Facts) -> bool:
+    revisions = facts.revisions
     own = revisions.rendered.get(revisions.assigned.get(group, revisions.current))
     if own is None or (group in own.needed_by.get(service, ()) and node in own.list_nodes(service)):
         return True
-    return not _has_never_been_ready(service, node, snapshot)
+    return not _has_never_been_ready(service, node, facts)
 
 
-def _has_never_been_ready(service: str, node: str, snapshot: Snapshot) -> bool:
+def _has_never_been_ready(service: str, node: str, facts: Facts) -> bool:
     """Whether the service has never been ready on the node. Its first ready revision is good at once."""
-    if node == snapshot.node_name:
-        rollout = snapshot.revisions.rollouts.get(service)
+    if node == facts.node_name:
+        rollout = facts.revisions.rollouts.get(service)
         return rollout is None or not rollout.good
-    report = snapshot.cluster.get_component_report(node, service)
-    return node in snapshot.cluster.nodes if report is None else not report.rollout.good
+    report = facts.cluster.get_component_report(node, service)
+    return node in facts.cluster.nodes if report is None else not report.rollout.good
 
 
-def find_broken_service(group: str, snapshot: Snapshot, *, takes_current: bool = False) -> str | None:
+def find_broken_service(group: str, facts: Facts, *, takes_current: bool = False) -> str | None:
     """Describe a service that the group waits for and that is not on its way to become ready."""
-    for service, nodes in list_awaited_services(group, snapshot, takes_current=takes_current).items():
+    for service, nodes in list_awaited_services(group, facts, takes_current=takes_current).items():
         for node in nodes:
-            if _is_broken(service, node, snapshot):
-                return f"{service} on {node} ({_describe_state(service, node, snapshot)})"
+            if _is_broken(service, node, facts):
+                return f"{service} on {node} ({_describe_state(service, node, facts)})"
     return None
 
 
-def _is_broken(service: str, node: str, snapshot: Snapshot) -> bool:
+def _is_broken(service: str, node: str, facts: Facts) -> bool:
     found: ComponentView | ComponentRollout | None
-    if node == snapshot.node_name:
-        found = snapshot.components.get(service)
-    elif node in snapshot.cluster.nodes:
-        found = snapshot.cluster.get_component_report(node, service)
+    if node == facts.node_name:
+        found = facts.components.get(service)
+    elif node in facts.cluster.nodes:
+        found = facts.cluster.get_component_report(node, service)
     else:
         return True
     if found is None:
@@ -83,34 +83,34 @@ def _is_broken(service: str, node: str, snapshot: Snapshot) -> bool:
     return not found.should_run or found.state in (ComponentState.BACKOFF, ComponentState.FAILED)
 
 
-def list_unready_parts(component: ComponentView, snapshot: Snapshot) -> list[str]:
+def list_unready_parts(component: ComponentView, facts: Facts) -> list[str]:
     """Return the services of its own group on this node that a rank waits for, once the group starts. Without a
     running Ray, vLLM would start one of its own."""
-    group = snapshot.groups.get(component.spec.group or "")
+    group = facts.groups.get(component.spec.group or "")
     if group is None or group.record.state is not GroupState.RUNNING:
         return []
-    parts = (member for member in snapshot.list_members(group) if component.spec.has_part(member.spec))
+    parts = (member for member in facts.list_members(group) if component.spec.has_part(member.spec))
     return [f"{part.name} ({part.state.value})" for part in parts if part.state is not ComponentState.READY]
 
 
-def describe_unready_services(group: str | None, snapshot: Snapshot, *, takes_current: bool = False) -> Iterator[str]:
+def describe_unready_services(group: str | None, facts: Facts, *, takes_current: bool = False) -> Iterator[str]:
     """Describe the services that the group waits for, such as `service/redis on a, b (starting)`."""
-    for service, nodes in list_awaited_services(group, snapshot, takes_current=takes_current).items():
-        by_state = group_pairs((_describe_state(service, node, snapshot), node) for node in nodes)
+    for service, nodes in list_awaited_services(group, facts, takes_current=takes_current).items():
+        by_state = group_pairs((_describe_state(service, node, facts), node) for node in nodes)
         by_state.pop(ComponentState.READY.value, None)
         yield from (f"{service} on {', '.join(unready)} ({state})" for state, unready in by_state.items())
 
 
-def _describe_state(service: str, node: str, snapshot: Snapshot) -> str:
-    if node == snapshot.node_name:
-        own = snapshot.components.get(service)
+def _describe_state(service: str, node: str, facts: Facts) -> str:
+    if node == facts.node_name:
+        own = facts.components.get(service)
         if own is None:
             return "not loaded yet"
         is_ending = own.exit_cause is not None or own.restart_request is not None or not own.should_run
         return (ComponentState.STOPPING if is_ending and own.state is ComponentState.READY else own.state).value
-    if node not in snapshot.cluster.nodes:
-        return "node fenced" if node in snapshot.cluster.fences else "node absent"
-    report = snapshot.cluster.get_component_report(node, service)
+    if node not in facts.cluster.nodes:
+        return "node fenced" if node in facts.cluster.fences else "node absent"
+    report = facts.cluster.get_component_report(node, service)
     if report is None:
         return "not loaded yet"
     is_ending = report.state is ComponentState.READY and not report.should_run

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import find_cache
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import get_number, name_revision
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components.cached_blocks import describe_start_blocker, has_missed_empty_cache
 
 
-def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
+def find_revision_blocker(component: ComponentView, facts: Facts) -> str:
     """Return what the start needs, or an empty string."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     target = component.spec.rollout_target
     revision = revisions.assigned.get(target)
     if revision is None:
         return ""
     if revisions.is_provisional and component.tier is not Tier.ETCD:
-        return describe_first_revision(snapshot)
+        return describe_first_revision(facts)
     name = name_revision(revision)
-    group = snapshot.groups.get(target)
+    group = facts.groups.get(target)
     if revision not in revisions.rendered or revisions.is_outdated(target):
         return f"{name} ({revisions.describe_unavailable(revision)})"
     rendered = revisions.rendered[revision]
@@ -33,42 +33,42 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
         check = revisions.check
         if problem := check.problem if check.revision == revision else "not checked yet":
             return f"{name} ({problem})"
-    is_new_reader = state.follows_current or has_missed_empty_cache(target, state, snapshot)
-    if is_new_reader and (blocks := describe_start_blocker(target, revision, snapshot)):
+    is_new_reader = state.follows_current or has_missed_empty_cache(target, state, facts)
+    if is_new_reader and (blocks := describe_start_blocker(target, revision, facts)):
         return blocks
-    cache = find_cache(snapshot.group_layouts)
-    if cache and not (cache in snapshot.groups and snapshot.groups[cache].members):
+    cache = find_cache(facts.group_layouts)
+    if cache and not (cache in facts.groups and facts.groups[cache].members):
         return "a worker on this node"
-    return _find_used_resource(group, snapshot)
+    return _find_used_resource(group, facts)
 
 
-def describe_first_revision(snapshot: Snapshot) -> str:
+def describe_first_revision(facts: Facts) -> str:
     """Describe the missing first revision."""
-    revisions = snapshot.revisions
-    stored = snapshot.cluster.current_revision
+    revisions = facts.revisions
+    stored = facts.cluster.current_revision
     if stored is not None:
         return f"{name_revision(stored.id)} ({revisions.describe_unavailable(stored.id)})"
     return f"the first revision (from {revisions.rendered[revisions.current].nodes[0]}, or from yrnode apply)"
 
 
-def _find_used_resource(group: GroupView, snapshot: Snapshot) -> str:
+def _find_used_resource(group: GroupView, facts: Facts) -> str:
     """Describe a port or device that the group needs and another group has, or return an empty string.
 
     Groups of different revisions may have the same port or device. The one that had it first keeps it.
     """
-    needed = _list_resources(group, snapshot)
-    for other in snapshot.groups.values():
-        if other is group or not (shared := needed & _list_resources(other, snapshot)):
+    needed = _list_resources(group, facts)
+    for other in facts.groups.values():
+        if other is group or not (shared := needed & _list_resources(other, facts)):
             continue
         is_first = other.should_run and _get_seniority(other) < _get_seniority(group)
-        if is_first or any(member.state in WITH_PROCESS for member in snapshot.list_members(other)):
+        if is_first or any(member.state in WITH_PROCESS for member in facts.list_members(other)):
             return f"{min(shared)} (used by {other.name} until it is stopped or rolled out)"
     return ""
 
 
-def _list_resources(group: GroupView, snapshot: Snapshot) -> frozenset[str]:
-    layout = snapshot.revisions.get_layout(snapshot.revisions.installed.get(group.name, ""), group.name)
-    return layout.resources.get(snapshot.node_name, frozenset()) if layout else frozenset()
+def _list_resources(group: GroupView, facts: Facts) -> frozenset[str]:
+    layout = facts.revisions.get_layout(facts.revisions.installed.get(group.name, ""), group.name)
+    return layout.resources.get(facts.node_name, frozenset()) if layout else frozenset()
 
 
 def _get_seniority(group: GroupView) -> tuple[bool, int, str]:

@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import DAY_S
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 
 MAX_FACTOR = 8
 """Times `start_timeout`. A start that hangs may use CPU time for ever."""
@@ -40,32 +40,32 @@ def is_working(component: ComponentView) -> bool:
     return resting_s < RECENT_SHARE * component.spec.start_timeout_s
 
 
-def explain_timeout(component: ComponentView, snapshot: Snapshot) -> Cause:
+def explain_timeout(component: ComponentView, facts: Facts) -> Cause:
     spec = component.spec
-    limit_s = get_limit(component, snapshot.groups)
+    limit_s = get_limit(component, facts.groups)
     missing = [f"{name}: {component.checks[name].last_result.detail}" for name in component.missing_gates]
     detail = missing[0] if missing else "its main process was not found"
     message = f"did not become ready within {limit_s:g} s"
     advice = spec.start_timeout_key and f"; for more time, raise {spec.start_timeout_key}"
     cause = Cause(Reason.START_TIMEOUT, message + advice, detail, component.name, is_symptom=bool(spec.group))
-    if not is_working(component) and not _is_group_working(component, snapshot):
+    if not is_working(component) and not _is_group_working(component, facts):
         return cause
     worked_s = min(limit_s, DAY_S)
     message += ", but was still working"
     next_s = compute_limit(spec.start_timeout_s, worked_s)
-    if next_s > limit_s and not snapshot.settings.only_exits:
+    if next_s > limit_s and not facts.settings.only_exits:
         message += f"; the next start gets {next_s:g} s"
     return replace(cause, message=message + advice, worked_s=worked_s)
 
 
-def _is_group_working(member: ComponentView, snapshot: Snapshot) -> bool:
+def _is_group_working(member: ComponentView, facts: Facts) -> bool:
     """Whether any member of the group computes.
 
     A rank rests while it waits for a slower one, which may run on another node.
     """
-    group = snapshot.groups.get(member.spec.group or "")
+    group = facts.groups.get(member.spec.group or "")
     if group is None:
         return False
-    reports = snapshot.cluster.phase_reports(group.name).values()
+    reports = facts.cluster.phase_reports(group.name).values()
     is_reported = any(report.is_working and report.generation == group.record.generation for report in reports)
-    return is_reported or any(map(is_working, snapshot.list_members(group)))
+    return is_reported or any(map(is_working, facts.list_members(group)))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import GroupLayout, find_cache
-from yrnode.model.snapshot import GroupView, Snapshot
 
 
 def add_nodes_with_ranks(layouts: dict[str, GroupLayout]) -> dict[str, GroupLayout]:
@@ -19,16 +19,16 @@ def add_nodes_with_ranks(layouts: dict[str, GroupLayout]) -> dict[str, GroupLayo
     return {**layouts, name: replace(cache, nodes=(*cache.nodes, *removed))} if removed else layouts
 
 
-def list_recorded_nodes(cache: GroupView, snapshot: Snapshot) -> tuple[str, ...]:
+def list_recorded_nodes(cache: GroupView, facts: Facts) -> tuple[str, ...]:
     """Return the nodes that the cache's record should name.
 
     A node that has left remains until it reports that its worker has stopped, or is absent. It needs no fence: the
     ring is deleted only while no other worker is registered, and a worker that is not in the ring ends itself.
     """
     record = cache.record
-    reports = snapshot.cluster.phase_reports(cache.name)
+    reports = facts.cluster.phase_reports(cache.name)
     current = {node: report.phase for node, report in reports.items() if report.generation == record.generation}
-    may_run = {node for node in snapshot.cluster.nodes if current.get(node) not in (Phase.STOPPED, Phase.CLEAN)}
+    may_run = {node for node in facts.cluster.nodes if current.get(node) not in (Phase.STOPPED, Phase.CLEAN)}
     may_run.update(cache.nodes)
     joined = cache.nodes if record.state is GroupState.RUNNING else ()
     return tuple(node for node in dict.fromkeys((*record.nodes, *joined)) if node in may_run)

@@ -10,18 +10,18 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupRecord, GroupState
-from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests
 
 
-def build_records(group: GroupView, record: GroupRecord, snapshot: Snapshot) -> dict[str, GroupRecord]:
+def build_records(group: GroupView, record: GroupRecord, facts: Facts) -> dict[str, GroupRecord]:
     """Return the next records of the groups that restart with this one, by group. They count no failure."""
-    request = snapshot.operator_requests.get(group.name)
+    request = facts.operator_requests.get(group.name)
     if request is not None and request.stops_target:
         # The coupled groups restart when this one starts again.
         return {}
-    coupled = find_coupled_records(group.coupled_groups, snapshot)
+    coupled = find_coupled_records(group.coupled_groups, facts)
     return {name: create_following_record(old, group.name, record) for name, old in coupled.items()}
 
 
@@ -40,23 +40,23 @@ def create_cause(first: str, why: str, failed_starts: int) -> Cause:
     return Cause(Reason.COUPLED, f"restarts with {first} ({why})", failed_starts=failed_starts)
 
 
-def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, GroupRecord]:
+def find_coupled_records(names: Iterable[str], facts: Facts) -> dict[str, GroupRecord]:
     """Return the present records of the coupled groups that run and are neither paused nor stopped by an operator."""
-    records = {name: get_latest_record(name, snapshot) for name in names}
+    records = {name: get_latest_record(name, facts) for name in names}
     return {
         name: record
         for name, record in records.items()
         if record is not None
         and record.state is GroupState.RUNNING
-        and not operator_requests.is_paused(name, snapshot)
-        and not operator_requests.is_stopped(name, snapshot)
+        and not operator_requests.is_paused(name, facts)
+        and not operator_requests.is_stopped(name, facts)
     }
 
 
-def get_latest_record(name: str, snapshot: Snapshot) -> GroupRecord | None:
+def get_latest_record(name: str, facts: Facts) -> GroupRecord | None:
     """Return the record of a group that may have no members here. If etcd has lost data, this node's is newer."""
-    stored = snapshot.cluster.records.get(name)
-    own = snapshot.groups.get(name)
+    stored = facts.cluster.records.get(name)
+    own = facts.groups.get(name)
     if stored is None:
         return None
     return own.record if own is not None and own.record.order > stored.record.order else stored.record

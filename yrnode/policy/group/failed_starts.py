@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.model.cause import START_FAILURES, Cause
+from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.layout import SERVICE
 from yrnode.model.limits import END
-from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.components.restart import is_host_faulty
 
@@ -24,9 +24,9 @@ def must_recompile(record: GroupRecord) -> bool:
     return record.cause.failed_starts == RECOMPILE_AFTER
 
 
-def count_failed_start(group: GroupView, cause: Cause, snapshot: Snapshot) -> Cause:
+def count_failed_start(group: GroupView, cause: Cause, facts: Facts) -> Cause:
     """Return the cause for the group's next record."""
-    if not _may_be_compiled_files(group, cause) or _has_host_fault(group, snapshot):
+    if not _may_be_compiled_files(group, cause) or _has_host_fault(group, facts):
         return cause
     cause = replace(cause, failed_starts=min(group.record.cause.failed_starts + 1, END - 1))
     if cause.failed_starts != RECOMPILE_AFTER:
@@ -44,6 +44,6 @@ def _may_be_compiled_files(group: GroupView, cause: Cause) -> bool:
     return cause.reason in START_FAILURES and not (error and error.is_hardware)
 
 
-def _has_host_fault(group: GroupView, snapshot: Snapshot) -> bool:
-    nodes = filter(None, map(snapshot.cluster.nodes.get, group.nodes))
-    return is_host_faulty(snapshot) or any(read_faults(node.health).is_host_faulty for node in nodes)
+def _has_host_fault(group: GroupView, facts: Facts) -> bool:
+    nodes = filter(None, map(facts.cluster.nodes.get, group.nodes))
+    return is_host_faulty(facts) or any(read_faults(node.health).is_host_faulty for node in nodes)

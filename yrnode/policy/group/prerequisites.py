@@ -6,57 +6,57 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.model.cause import Cause
+from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupKind, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import protocol, replacements
 from yrnode.policy.components import component
 
 _WITHOUT_PROCESS = frozenset({Phase.CLEAN, Phase.STOPPED, Phase.FAILED})
 
 
-def find_unmet(group: GroupView, snapshot: Snapshot) -> Iterator[str]:
+def find_unmet(group: GroupView, facts: Facts) -> Iterator[str]:
     """Describe what the start waits for, one line each."""
-    yield from (line for _, line in find_awaited_nodes(group, snapshot))
+    yield from (line for _, line in find_awaited_nodes(group, facts))
     if group.kind is GroupKind.CACHE:
-        reports = snapshot.cluster.phase_reports(group.name)
+        reports = facts.cluster.phase_reports(group.name)
         phases = {reports[node].phase for node in group.nodes if node in reports}
         if phases <= _WITHOUT_PROCESS and Phase.CLEAN not in phases:
             yield "no cache worker is enabled"
     else:
-        members = snapshot.list_members(group)
-        yield from dict.fromkeys(d for m in members for d in component.find_unready_dependencies(m, snapshot))
-    if not snapshot.cluster.etcd_data_id:
+        members = facts.list_members(group)
+        yield from dict.fromkeys(d for m in members for d in component.find_unready_dependencies(m, facts))
+    if not facts.cluster.etcd_data_id:
         yield "etcd (data ID not read yet)"
 
 
-def find_unmet_here(group: GroupView, snapshot: Snapshot) -> str:
+def find_unmet_here(group: GroupView, facts: Facts) -> str:
     """Return why this node is not clean, or an empty string."""
-    node = snapshot.node_name
-    report = snapshot.cluster.phase_reports(group.name).get(node)
-    return _describe_unclean_node(group, node, report, snapshot) if node in group.nodes else ""
+    node = facts.node_name
+    report = facts.cluster.phase_reports(group.name).get(node)
+    return _describe_unclean_node(group, node, report, facts) if node in group.nodes else ""
 
 
-def find_awaited_nodes(group: GroupView, snapshot: Snapshot) -> Iterator[tuple[str, str]]:
+def find_awaited_nodes(group: GroupView, facts: Facts) -> Iterator[tuple[str, str]]:
     """Return the nodes that the start waits for, each with a description."""
-    reports = snapshot.cluster.phase_reports(group.name)
-    for node, version in protocol.find_incompatible_nodes(snapshot).items():
-        yield node, f"{node} (protocol version {version}, {snapshot.protocol_version} here)"
+    reports = facts.cluster.phase_reports(group.name)
+    for node, version in protocol.find_incompatible_nodes(facts).items():
+        yield node, f"{node} (protocol version {version}, {facts.protocol_version} here)"
     for node in group.nodes:
-        if line := _describe_unclean_node(group, node, reports.get(node), snapshot):
+        if line := _describe_unclean_node(group, node, reports.get(node), facts):
             yield node, line
     # Nodes that are no longer in the group may still run an earlier generation.
-    present = {*group.nodes, *snapshot.cluster.fences, *replacements.list_replaced_nodes(group.record, snapshot)}
+    present = {*group.nodes, *facts.cluster.fences, *replacements.list_replaced_nodes(group.record, facts)}
     for node in (node for node in group.record.nodes if node not in present):
-        if line := _describe_unclean_node(group, node, reports.get(node), snapshot):
+        if line := _describe_unclean_node(group, node, reports.get(node), facts):
             yield node, f"{line}; it left the group: if it is powered off, run yrnode fence {node} --confirm-off"
 
 
-def _describe_unclean_node(group: GroupView, node: str, report: PhaseReport | None, snapshot: Snapshot) -> str:
+def _describe_unclean_node(group: GroupView, node: str, report: PhaseReport | None, facts: Facts) -> str:
     """Return why the node is not clean for the group's generation, or an empty string."""
     if report is None:
         # A fenced node has no worker to wait for. A missing rank is still needed.
-        is_fenced = group.kind is GroupKind.CACHE and node in snapshot.cluster.fences
+        is_fenced = group.kind is GroupKind.CACHE and node in facts.cluster.fences
         return "" if is_fenced else f"{node} (absent)"
     if (report.generation, report.revision) != (group.record.generation, group.record.rollout.revision):
         return f"{node} (has not reported for generation {group.record.generation})"
@@ -70,9 +70,9 @@ def _describe_unclean_node(group: GroupView, node: str, report: PhaseReport | No
     return ""
 
 
-def find_blocker(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_blocker(group: GroupView, facts: Facts) -> Cause | None:
     """Return what prevents the start of a member on this node until an operator removes it."""
-    for member in snapshot.list_members(group) if group.kind is GroupKind.SERVING else ():
+    for member in facts.list_members(group) if group.kind is GroupKind.SERVING else ():
         if member.state is ComponentState.CLEANING and member.cleanup_blocker is not None:
             return replace(member.cleanup_blocker, component=member.name)
     return None

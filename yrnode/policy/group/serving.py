@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, Connection, Facts, GroupView, NodeAbsence
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
-from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.components import component, memory, mounts, start_limit
 from yrnode.policy.components.phase import BEFORE_READY
@@ -25,26 +25,26 @@ START_TIMEOUT_MARGIN_S = 10.0
 """After a member's start timeout its own node has this long to report it. Then the other nodes do."""
 
 
-def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_failure(group: GroupView, facts: Facts) -> Cause | None:
     """Return why the group must restart, if it must."""
     # While etcd is unavailable, further members may follow the one that has exited first.
-    for member in sorted(snapshot.list_remaining_members(group), key=lambda member: member.exited_at or math.inf):
+    for member in sorted(facts.list_remaining_members(group), key=lambda member: member.exited_at or math.inf):
         is_running = member.state in RUNNING and member.generation == group.record.generation
-        cause = component.find_failure(member, snapshot) if is_running else _find_missing_member(member, group)
+        cause = component.find_failure(member, facts) if is_running else _find_missing_member(member, group)
         if cause is not None:
             # A shutdown or an operator's request is not the member's doing.
             return replace(cause, component=member.name) if cause.is_problem and not cause.culprit else cause
-    return _find_empty_disk(group, snapshot) or _find_late_node(group, snapshot) or _find_lost_node(group, snapshot)
+    return _find_empty_disk(group, facts) or _find_late_node(group, facts) or _find_lost_node(group, facts)
 
 
-def _find_empty_disk(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def _find_empty_disk(group: GroupView, facts: Facts) -> Cause | None:
     """Return a cause if the generation began with an earlier machine of this name. No other node may notice that."""
-    is_active = any(member.state is not ComponentState.STOPPED for member in snapshot.list_members(group))
-    was_member = group.clean_generation or group.name in snapshot.revisions.former_groups
+    is_active = any(member.state is not ComponentState.STOPPED for member in facts.list_members(group))
+    was_member = group.clean_generation or group.name in facts.revisions.former_groups
     # Without the group's revision, the next record could not say which blocks are left in the cache.
-    if was_member or is_active or snapshot.revisions.is_provisional or snapshot.node_name not in group.record.nodes:
+    if was_member or is_active or facts.revisions.is_provisional or facts.node_name not in group.record.nodes:
         return None
-    return Cause(Reason.NODE_LOST, "was replaced, or has lost its state_dir", node=snapshot.node_name)
+    return Cause(Reason.NODE_LOST, "was replaced, or has lost its state_dir", node=facts.node_name)
 
 
 def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | None:
@@ -65,57 +65,57 @@ def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | Non
     return Cause(Reason.NODE_LOST, "was not running when yrnode started", f"generation {group.record.generation}")
 
 
-def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def _find_late_node(group: GroupView, facts: Facts) -> Cause | None:
     """Return a cause if a node is present, but neither ready in time nor able to report the timeout itself."""
-    if snapshot.settings.only_exits:
+    if facts.settings.only_exits:
         return None
-    timeouts = [member.spec.start_timeout_s for member in snapshot.list_members(group)]
-    if layout := snapshot.group_layouts.get(group.name):
+    timeouts = [member.spec.start_timeout_s for member in facts.list_members(group)]
+    if layout := facts.group_layouts.get(group.name):
         # This node may have only a service of the group.
         timeouts.append(layout.start_timeout_s)
     limit_s = start_limit.compute_limit(max(timeouts, default=0.0), group.record.longest_start_s)
     timeout_s = limit_s + START_TIMEOUT_MARGIN_S
-    if snapshot.now < group.record_read_at + timeout_s:
+    if facts.now < group.record_read_at + timeout_s:
         return None
     # An outage of a mount extends the members' own deadlines.
-    members = snapshot.list_members(group)
-    if any(mounts.find_blocking_mount(m, snapshot) or snapshot.now < (m.deadline or 0.0) for m in members):
+    members = facts.list_members(group)
+    if any(mounts.find_blocking_mount(m, facts) or facts.now < (m.deadline or 0.0) for m in members):
         return None
     # A node may have become ready while it could not publish its phase.
-    writable_since = max(snapshot.etcd_status_since, snapshot.writes_accepted_since)
-    if snapshot.now < writable_since + START_TIMEOUT_MARGIN_S:
+    writable_since = max(facts.etcd_status_since, facts.writes_accepted_since)
+    if facts.now < writable_since + START_TIMEOUT_MARGIN_S:
         return None
-    for node, report in snapshot.cluster.phase_reports(group.name).items():
+    for node, report in facts.cluster.phase_reports(group.name).items():
         is_current = report.generation == group.record.generation and node in group.record.nodes
         # A new daemon may adopt ranks as starting that have served for a long time.
         began_at = group.starting_since.get(node, group.record_read_at)
         # A node with working members applies their limit itself, which its scripts of `env_from` may have raised.
         allowed_s = start_limit.MAX_FACTOR * timeout_s if report.is_working else timeout_s
-        if is_current and snapshot.now >= began_at + allowed_s and report.phase in BEFORE_READY:
+        if is_current and facts.now >= began_at + allowed_s and report.phase in BEFORE_READY:
             message = f"did not become ready within {allowed_s:g} s"
             return Cause(Reason.START_TIMEOUT, message, report.detail or f"phase {report.phase.value}", node=node)
     return None
 
 
-def _find_lost_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
-    if any(member.state not in PAST_STARTUP for member in snapshot.list_remaining_members(group)):
+def _find_lost_node(group: GroupView, facts: Facts) -> Cause | None:
+    if any(member.state not in PAST_STARTUP for member in facts.list_remaining_members(group)):
         return None
-    for node, absence in snapshot.absent_nodes.items():
+    for node, absence in facts.absent_nodes.items():
         # A node that was added to the cluster file later does not run this generation.
         is_needed = group.name in absence.unreachable_groups and node in group.record.nodes
         is_needed = is_needed and node not in group.record.recovery.vacated_nodes
-        if is_needed and (loss := _describe_loss(absence, snapshot)):
-            effect = "" if get_tolerant_ranks(group, snapshot) else f"; {group.name} cannot run without it"
+        if is_needed and (loss := _describe_loss(absence, facts)):
+            effect = "" if get_tolerant_ranks(group, facts) else f"; {group.name} cannot run without it"
             return Cause(Reason.NODE_LOST, loss + effect, node=node)
     return None
 
 
-def _describe_loss(absence: NodeAbsence, snapshot: Snapshot) -> str:
+def _describe_loss(absence: NodeAbsence, facts: Facts) -> str:
     """Return why the node counts as lost, or an empty string while its ranks may return."""
     if absence.connection is Connection.NO_ANSWER:
-        timeout_s = snapshot.settings.network_timeout_s
+        timeout_s = facts.settings.network_timeout_s
         return f"did not answer for {timeout_s:g} s" if absence.silent_s >= timeout_s else ""
-    is_lost = snapshot.now - absence.since >= NODE_LOST_AFTER_S
+    is_lost = facts.now - absence.since >= NODE_LOST_AFTER_S
     return "runs neither yrnode nor its ranks (connection refused)" if is_lost else ""
 
 
@@ -131,20 +131,20 @@ def is_stopping_after_failure(rank: ComponentView, groups: Mapping[str, GroupVie
     )
 
 
-def find_restart_cause(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_restart_cause(group: GroupView, facts: Facts) -> Cause | None:
     """Return why the group must restart with a datasystem worker, although none of its own members has failed."""
-    for worker in snapshot.components.values():
-        cause = memory.find_restart_cause(worker, group, snapshot) or _find_restarted_worker(worker, group, snapshot)
+    for worker in facts.components.values():
+        cause = memory.find_restart_cause(worker, group, facts) or _find_restarted_worker(worker, group, facts)
         if cause is not None:
             return cause
     return None
 
 
-def _find_restarted_worker(worker: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause | None:
+def _find_restarted_worker(worker: ComponentView, group: GroupView, facts: Facts) -> Cause | None:
     """Return a cause if a member was started before the present worker, and the cluster file couples the two."""
     if not worker.spec.restarts_groups or worker.state not in PAST_STARTUP:
         return None
-    running = (member for member in snapshot.list_members(group) if member.state in RUNNING)
+    running = (member for member in facts.list_members(group) if member.state in RUNNING)
     if all(member.started_ticks >= worker.started_ticks for member in running):
         return None
     detail = f"it {worker.last_failure.cause.message}" if worker.last_failure else ""

@@ -5,50 +5,50 @@ A long prompt has blocks on every worker, so the worker of any node matters to e
 
 from __future__ import annotations
 
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.layout import CACHE_GROUP
-from yrnode.model.snapshot import ComponentView, Snapshot
 
 
-def list_cache_users(snapshot: Snapshot) -> list[str]:
-    return [name for name, layout in snapshot.group_layouts.items() if layout.stores_in_workers]
+def list_cache_users(facts: Facts) -> list[str]:
+    return [name for name, layout in facts.group_layouts.items() if layout.stores_in_workers]
 
 
-def lacks_breaker(rank: ComponentView, snapshot: Snapshot) -> bool:
+def lacks_breaker(rank: ComponentView, facts: Facts) -> bool:
     """Whether it uses the workers without a circuit breaker. One that starts is expected to get its breaker."""
-    layout = snapshot.group_layouts.get(rank.restart_unit)
+    layout = facts.group_layouts.get(rank.restart_unit)
     if rank.spec.kind != "rank" or layout is None or not layout.stores_in_workers:
         return False
     return bool(rank.breaker.defect) if rank.breaker else not rank.spec.expects_breaker
 
 
-def list_own_groups_without_breaker(snapshot: Snapshot) -> tuple[str, ...]:
-    ranks = (rank for rank in snapshot.components.values() if lacks_breaker(rank, snapshot))
+def list_own_groups_without_breaker(facts: Facts) -> tuple[str, ...]:
+    ranks = (rank for rank in facts.components.values() if lacks_breaker(rank, facts))
     return tuple(dict.fromkeys(rank.restart_unit for rank in ranks))
 
 
-def list_groups_without_breaker(snapshot: Snapshot) -> list[str]:
+def list_groups_without_breaker(facts: Facts) -> list[str]:
     """Return the groups that use the cache without a circuit breaker, on any node that reports."""
-    found = set(list_own_groups_without_breaker(snapshot))
-    for name, node in snapshot.cluster.nodes.items():
-        if name != snapshot.node_name:
+    found = set(list_own_groups_without_breaker(facts))
+    for name, node in facts.cluster.nodes.items():
+        if name != facts.node_name:
             found.update(node.health.groups_without_breaker)
-    return [name for name in list_cache_users(snapshot) if name in found]
+    return [name for name in list_cache_users(facts) if name in found]
 
 
-def list_own_groups_hiding_failed_loads(snapshot: Snapshot) -> tuple[str, ...]:
-    ranks = (rank for rank in snapshot.components.values() if rank.breaker and rank.breaker.hides_failed_loads)
+def list_own_groups_hiding_failed_loads(facts: Facts) -> tuple[str, ...]:
+    ranks = (rank for rank in facts.components.values() if rank.breaker and rank.breaker.hides_failed_loads)
     return tuple(dict.fromkeys(rank.restart_unit for rank in ranks))
 
 
-def hides_failed_loads(group: str, snapshot: Snapshot) -> bool:
-    if group in list_own_groups_hiding_failed_loads(snapshot):
+def hides_failed_loads(group: str, facts: Facts) -> bool:
+    if group in list_own_groups_hiding_failed_loads(facts):
         return True
-    return any(group in node.health.groups_hiding_failed_loads for node in snapshot.cluster.nodes.values())
+    return any(group in node.health.groups_hiding_failed_loads for node in facts.cluster.nodes.values())
 
 
-def list_workers_lost_with_etcd(snapshot: Snapshot) -> list[str]:
+def list_workers_lost_with_etcd(facts: Facts) -> list[str]:
     """Return the nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
-    cache = snapshot.group_layouts.get(CACHE_GROUP)
-    if cache is None or snapshot.etcd_available:
+    cache = facts.group_layouts.get(CACHE_GROUP)
+    if cache is None or facts.etcd_available:
         return []
-    return [node for node in snapshot.etcd_search.lost_members if node in cache.node_set]
+    return [node for node in facts.etcd_search.lost_members if node in cache.node_set]

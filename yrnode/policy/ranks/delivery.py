@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckName, CheckStatus, Measurements
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.feature import Feature
 from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import DAY_S
-from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.ranks import excuses
 from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.policy.ranks.stall_limit import FULL_CACHE, compute_limit
@@ -53,13 +53,13 @@ class Symptom:
     checks: tuple[CheckName, ...]
 
 
-def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+def find_fault(rank: ComponentView, facts: Facts) -> Cause | None:
     """Return why a rank that was ready does not deliver. The cause is a failure once it justifies a restart."""
-    if frozen := _find_frozen_engine(rank, snapshot):
+    if frozen := _find_frozen_engine(rank, facts):
         return frozen
     if "asleep" in rank.get_result("sleep").measurements:
         return Cause(Reason.ASLEEP, f"is {rank.get_result('sleep').detail}", "", rank.name)
-    if excuses.waits_for_recovery(rank, snapshot):
+    if excuses.waits_for_recovery(rank, facts):
         return None
     symptoms = (
         _find_silence,
@@ -69,46 +69,46 @@ def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
         _find_stuck_clients,
         _find_stuck_repetitions,
     )
-    found = [_evaluate(symptom, rank, snapshot) for find in symptoms if (symptom := find(rank, snapshot))]
+    found = [_evaluate(symptom, rank, facts) for find in symptoms if (symptom := find(rank, facts))]
     cause = next((cause for cause in found if cause.is_failure), found[0] if found else None)
-    return cause or _find_lost_cache_connection(rank, snapshot)
+    return cause or _find_lost_cache_connection(rank, facts)
 
 
-def find_exit_in_start(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+def find_exit_in_start(rank: ComponentView, facts: Facts) -> Cause | None:
     """Return a cause if the server of a starting rank has outlived a process of its engine."""
     processes = rank.checks.get("processes")
-    has_lost_process = processes and processes.failing and snapshot.now - processes.failing_since >= START_FAULT_S
+    has_lost_process = processes and processes.failing and facts.now - processes.failing_since >= START_FAULT_S
     if not has_lost_process or not rank.may_restart_for("processes"):
         return None
     detail = rank.get_result("processes").detail
     return classify_rank_error(Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name))
 
 
-def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+def find_start_failure(rank: ComponentView, facts: Facts) -> Cause | None:
     """Return why a start need not wait for its timeout. One that computes may be compiling, and has all that time."""
-    if exited := find_exit_in_start(rank, snapshot):
+    if exited := find_exit_in_start(rank, facts):
         return exited
     engine = rank.get_result("engine")
     if engine.measurements.get("stopped_s", 0.0) >= START_FAULT_S and rank.may_restart_for("engine"):
         return Cause(Reason.HUNG, "hangs: it is frozen in its start", engine.detail, rank.name)
-    symptom = _find_errors(rank, snapshot)
+    symptom = _find_errors(rank, facts)
     if symptom is not None:
         symptom = replace(symptom, limit_s=START_ERRORS_S)
-    elif (silence := _find_silence(rank, snapshot)) and _is_group_idle(rank, snapshot):
+    elif (silence := _find_silence(rank, facts)) and _is_group_idle(rank, facts):
         symptom = replace(silence, limit_s=_get_progress(rank).get("stall_limit_s", math.inf))
-    if symptom is None or not (cause := _evaluate(symptom, rank, snapshot)).is_failure:
+    if symptom is None or not (cause := _evaluate(symptom, rank, facts)).is_failure:
         return None
     return replace(cause, reason=Reason.START_FAILED)
 
 
-def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Cause:
-    excuse = excuses.find_excuse(rank, snapshot)
+def _evaluate(symptom: Symptom, rank: ComponentView, facts: Facts) -> Cause:
+    excuse = excuses.find_excuse(rank, facts)
     limit_s = max(symptom.limit_s, excuse.limit_s if excuse else 0.0)
     if not rank.may_restart_for(*symptom.checks):
         outlook = "no restart: a check has mode observe"
     elif limit_s == math.inf:
         outlook = "no restart: the requests may be faulty"
-    elif symptom.lasted_s < limit_s and snapshot.settings.only_exits:
+    elif symptom.lasted_s < limit_s and facts.settings.only_exits:
         outlook = "no restart: restarts.only_exits is on"
     elif symptom.lasted_s < limit_s:
         outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
@@ -120,10 +120,10 @@ def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Caus
     return Cause(Reason.NOT_ANSWERING, symptom.message, detail, rank.name, is_symptom=symptom.cause.is_symptom)
 
 
-def _find_frozen_engine(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+def _find_frozen_engine(rank: ComponentView, facts: Facts) -> Cause | None:
     if not rank.has_failed("engine") or not rank.may_restart_for("engine", "progress", "canary"):
         return None
-    if excuses.waits_for_recovery(rank, snapshot) and excuses.may_block_in_recovery(rank, snapshot):
+    if excuses.waits_for_recovery(rank, facts) and excuses.may_block_in_recovery(rank, facts):
         return None
     engine = rank.get_result("engine")
     (missed, test) = _get_missed_tests(rank)
@@ -137,31 +137,31 @@ def _find_frozen_engine(rank: ComponentView, snapshot: Snapshot) -> Cause | None
     return Cause(Reason.HUNG, "hangs: its engine is frozen", f"{engine.detail}; {second}", rank.name)
 
 
-def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+def _find_silence(rank: ComponentView, facts: Facts) -> Symptom | None:
     """Demand without work. An answered canary would have been work."""
     progress = _get_progress(rank)
     (missed, test) = _get_missed_tests(rank)
     if "stalled_s" not in progress or not (missed or _is_untested(rank)):
         return None
-    is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, snapshot)
-    is_proven = is_idle or _hangs_after_exception(rank, snapshot)
+    is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, facts)
+    is_proven = is_idle or _hangs_after_exception(rank, facts)
     if "queued" in progress and not is_proven:
         return None
-    cause = _explain_silence(rank, test, is_idle, snapshot)
+    cause = _explain_silence(rank, test, is_idle, facts)
     message = f"answers nothing: {cause.message}"
     limit_s = 0.0 if is_proven else progress["stall_limit_s"]
     cause = replace(cause, message=f"hangs: {cause.message}")
     return Symptom(message, cause, progress["stalled_s"], limit_s, ("engine", "progress", "canary"))
 
 
-def _hangs_after_exception(rank: ComponentView, snapshot: Snapshot) -> bool:
+def _hangs_after_exception(rank: ComponentView, facts: Facts) -> bool:
     """Whether the rank hangs after an exception.
 
     A step has failed and no work has followed, so the stall is neither a long prompt nor a compilation.
     """
     if "raised" not in rank.get_result("engine").measurements:
         return False
-    group = snapshot.groups.get(rank.restart_unit)
+    group = facts.groups.get(rank.restart_unit)
     if group is not None and group.record.recovery.count:
         # A recovery inside the engines has handled an exception, and the step after it may be a long one.
         return False
@@ -170,11 +170,11 @@ def _hangs_after_exception(rank: ComponentView, snapshot: Snapshot) -> bool:
     return _get_missed_tests(rank)[0] >= MISSED_CANARIES
 
 
-def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Snapshot) -> Cause:
+def _explain_silence(rank: ComponentView, test: str, is_idle: bool, facts: Facts) -> Cause:
     progress = _get_progress(rank)
-    members = _list_group_members(rank, snapshot)
+    members = _list_group_members(rank, facts)
     stall = f"no progress for {progress['stalled_s']:.0f} s"
-    if _hangs_after_exception(rank, snapshot):
+    if _hangs_after_exception(rank, facts):
         exception = rank.get_result("engine").detail
         raised = classify_rank_error(Cause(Reason.HUNG, f"{stall} after a worker's exception", exception, rank.name))
         return replace(raised, is_symptom=is_victim(raised.error))
@@ -198,7 +198,7 @@ def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Sn
     return replace(cause, detail=detail, stalled_s=min(limit_s, DAY_S))
 
 
-def _find_errors(rank: ComponentView, _: Snapshot) -> Symptom | None:
+def _find_errors(rank: ComponentView, _: Facts) -> Symptom | None:
     """Test requests that fail in a row. The canary passes as soon as the request of a client succeeds."""
     result = rank.get_result("canary")
     if "errors_s" not in result.measurements:
@@ -209,7 +209,7 @@ def _find_errors(rank: ComponentView, _: Snapshot) -> Symptom | None:
     return Symptom(cause.message, cause, lasted_s, ERRORS_S, ("canary",))
 
 
-def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+def _find_failed_health(rank: ComponentView, facts: Facts) -> Symptom | None:
     """Return a symptom if the rank has failed the check `health`.
 
     An API server that computes without answering is silent, and gets the stall limit.
@@ -219,10 +219,10 @@ def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     if not rank.has_failed("health") or is_busy or "works" in _get_progress(rank):
         return None
     cause = Cause(Reason.CHECK_FAILED, "failed check health", result.detail, rank.name)
-    return Symptom(cause.message, cause, snapshot.now - rank.checks["health"].failing_since, 0.0, ("health",))
+    return Symptom(cause.message, cause, facts.now - rank.checks["health"].failing_since, 0.0, ("health",))
 
 
-def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+def _find_failing_clients(rank: ComponentView, facts: Facts) -> Symptom | None:
     """Return a symptom if the rank fails its clients, while only tests succeed.
 
     That is a fault of the rank if clients were served until then.
@@ -232,7 +232,7 @@ def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | 
     if "failing_s" not in progress or not (rank.get_result("canary").status is CheckStatus.OK or _is_untested(rank)):
         return None
     cache = rank.features.get(Feature.CACHE)
-    if rank.active_breaker and cache and snapshot.now - cache.refuted_at < FAILED_LOAD_S:
+    if rank.active_breaker and cache and facts.now - cache.refuted_at < FAILED_LOAD_S:
         # The rank would answer their retries, because each failed load opens its circuit breaker.
         return None
     message = "answers clients only with errors"
@@ -241,7 +241,7 @@ def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | 
     return Symptom(message, cause, progress["failing_s"], limit_s, ("progress", "canary"))
 
 
-def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+def _find_stuck_clients(rank: ComponentView, facts: Facts) -> Symptom | None:
     """Return a symptom if several requests wait, and only tests get responses, even if not all of them.
 
     Requests that a relay will repeat count only if new ones stall too. The restart then waits for the repetitions.
@@ -259,12 +259,12 @@ def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     hint = "; they may wait for the external cache" if rank.spec.uses_external_cache else ""
     detail = rank.get_result("progress").detail + hint
     cause = Cause(Reason.HUNG, f"hangs: {message}", detail, rank.name, still_answers=True)
-    cause = _find_lost_cache_connection(rank, snapshot) or cause
+    cause = _find_lost_cache_connection(rank, facts) or cause
     limit_s = progress["stall_limit_s"] * (2 if awaits_repetitions else 1)
     return Symptom(f"answers only tests: {message}", cause, lasted_s, limit_s, ("progress", "canary"))
 
 
-def _find_stuck_repetitions(rank: ComponentView, _: Snapshot) -> Symptom | None:
+def _find_stuck_repetitions(rank: ComponentView, _: Facts) -> Symptom | None:
     """Return a symptom if the relay has had the time to repeat the stuck requests, and no client is served."""
     progress = rank.get_result("progress")
     if not (lasted_s := progress.measurements.get("stuck_again_s")):
@@ -274,7 +274,7 @@ def _find_stuck_repetitions(rank: ComponentView, _: Snapshot) -> Symptom | None:
     return Symptom(f"answers only tests: {message}", cause, lasted_s, 0.0, ("progress", "canary"))
 
 
-def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+def _find_lost_cache_connection(rank: ComponentView, facts: Facts) -> Cause | None:
     """Return a cause if the rank has lost its connection to the cache.
 
     Requests with cache hits then wait for ever, test prompts too. Others get responses, so the rank is not silent.
@@ -286,7 +286,7 @@ def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Caus
     if rank.active_breaker and rank.active_breaker.is_open:
         # No test can have the hit that would reset the count, and new requests do not wait for the cache.
         return None
-    excuse = excuses.find_excuse(rank, snapshot)
+    excuse = excuses.find_excuse(rank, facts)
     if backlog_s < max(progress["stall_limit_s"], excuse.limit_s if excuse else 0.0):
         return None
     checks: tuple[CheckName, ...] = "cache", "progress", "canary"
@@ -294,8 +294,8 @@ def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Caus
         return None
     detail = "; ".join(f"{name}: {rank.get_result(name).detail}" for name in checks)
     stuck = f"requests with external cache hits have not finished for {backlog_s:.0f} s"
-    users = [other for other in snapshot.components.values() if "cache" in other.checks]
-    workers = [other.name for other in snapshot.components.values() if other.tier is Tier.CACHE]
+    users = [other for other in facts.components.values() if "cache" in other.checks]
+    workers = [other.name for other in facts.components.values() if other.tier is Tier.CACHE]
     if len(users) > 1 and workers and all("lost" in user.get_result("cache").measurements for user in users):
         return Cause(Reason.HUNG, f"does not serve the ranks: their {stuck}", detail, workers[0], still_answers=True)
     return Cause(Reason.HUNG, f"has lost its connection to the cache: {stuck}", detail, rank.name, still_answers=True)
@@ -318,13 +318,13 @@ def _get_missed_tests(rank: ComponentView) -> tuple[float, str]:
     return canary.measurements.get("missed", 0.0), canary.detail
 
 
-def _is_group_idle(rank: ComponentView, snapshot: Snapshot) -> bool:
+def _is_group_idle(rank: ComponentView, facts: Facts) -> bool:
     """Whether no rank of the group here uses CPU time. A single idle rank may only be waiting for another one."""
-    return all("no_cpu" in member.get_result("engine").measurements for member in _list_group_members(rank, snapshot))
+    return all("no_cpu" in member.get_result("engine").measurements for member in _list_group_members(rank, facts))
 
 
-def _list_group_members(rank: ComponentView, snapshot: Snapshot) -> list[ComponentView]:
+def _list_group_members(rank: ComponentView, facts: Facts) -> list[ComponentView]:
     """Return the members of the rank's group on this node, without lost ranks, whose checks are outdated."""
-    group = snapshot.groups.get(rank.spec.group or "")
-    members = snapshot.list_remaining_members(group) if group else []
+    group = facts.groups.get(rank.spec.group or "")
+    members = facts.list_remaining_members(group) if group else []
     return [member for member in members if member.tier is Tier.ENGINE] or [rank]

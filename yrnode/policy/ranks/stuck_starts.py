@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState, Tier
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.ranks.excuses import find_excuse
 
@@ -41,17 +41,17 @@ def explain_failing_gate(component: ComponentView, gate: str) -> Cause:
     return Cause(Reason.START_STUCK, message, component.checks[gate].last_result.detail, component.name)
 
 
-def is_stuck_here(group: GroupView, snapshot: Snapshot) -> bool:
+def is_stuck_here(group: GroupView, facts: Facts) -> bool:
     """Whether all members on this node that are not ready have failed a check for long, and none computes."""
-    members = snapshot.list_members(group)
-    if any(member.ready_at and snapshot.now - member.ready_at < STUCK_AFTER_S for member in members):
+    members = facts.list_members(group)
+    if any(member.ready_at and facts.now - member.ready_at < STUCK_AFTER_S for member in members):
         return False
     starting = [member for member in members if member.state not in PAST_STARTUP]
-    return bool(starting) and all(_is_stuck(member, snapshot) for member in starting)
+    return bool(starting) and all(_is_stuck(member, facts) for member in starting)
 
 
-def _is_stuck(rank: ComponentView, snapshot: Snapshot) -> bool:
-    gate = find_failing_gate(rank, snapshot.now, STUCK_AFTER_S) if rank.tier is Tier.ENGINE else ""
+def _is_stuck(rank: ComponentView, facts: Facts) -> bool:
+    gate = find_failing_gate(rank, facts.now, STUCK_AFTER_S) if rank.tier is Tier.ENGINE else ""
     if not any(check.name == gate and check.triggers_restart for check in rank.spec.checks):
         return False
     if (
@@ -59,62 +59,62 @@ def _is_stuck(rank: ComponentView, snapshot: Snapshot) -> bool:
         or "server_busy" in rank.get_result("engine").measurements
     ):
         return False
-    outages = (outage for outage in snapshot.mount_outages.values() if rank.name in outage.components)
-    is_excused = find_excuse(rank, snapshot) or any(not o.ended_at or snapshot.now < o.recovered_by for o in outages)
+    outages = (outage for outage in facts.mount_outages.values() if rank.name in outage.components)
+    is_excused = find_excuse(rank, facts) or any(not o.ended_at or facts.now < o.recovered_by for o in outages)
     return not is_excused and rank.get_result("processes").measurements.get("resting_s", 0.0) >= STUCK_AFTER_S
 
 
-def list_involved_groups(name: str, snapshot: Snapshot) -> tuple[str, ...]:
+def list_involved_groups(name: str, facts: Facts) -> tuple[str, ...]:
     """Return the group, and those with which it exchanges blocks."""
-    return name, *(snapshot.group_layouts[name].peers if name in snapshot.group_layouts else ())
+    return name, *(facts.group_layouts[name].peers if name in facts.group_layouts else ())
 
 
-def find_stuck_trial(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_stuck_trial(group: GroupView, facts: Facts) -> Cause | None:
     """Return why the group's new revision has failed: its start is stuck, or one that its rollout has caused."""
     record = group.record
     names = [] if record.rollout.has_served else [group.name]
     if record.cause.reason is Reason.OPERATOR and record.began_at:
-        records = snapshot.cluster.records.items()
+        records = facts.cluster.records.items()
         names += [n for n, other in records if n != group.name and other.record.began_at == record.began_at]
     for name in names:
-        nodes = _list_stuck_nodes(name, snapshot)
-        if nodes and not any(_is_at_work(other, snapshot) for other in list_involved_groups(name, snapshot)):
-            return _explain_stuck_group(name, nodes[0], snapshot)
+        nodes = _list_stuck_nodes(name, facts)
+        if nodes and not any(_is_at_work(other, facts) for other in list_involved_groups(name, facts)):
+            return _explain_stuck_group(name, nodes[0], facts)
     return None
 
 
-def _list_stuck_nodes(name: str, snapshot: Snapshot) -> list[str]:
-    record = get_group_record(name, snapshot)
-    reports = snapshot.cluster.phase_reports(name).items()
+def _list_stuck_nodes(name: str, facts: Facts) -> list[str]:
+    record = get_group_record(name, facts)
+    reports = facts.cluster.phase_reports(name).items()
     return sorted(node for node, r in reports if r.is_stuck and record and r.generation == record.generation)
 
 
-def _is_at_work(name: str, snapshot: Snapshot) -> bool:
+def _is_at_work(name: str, facts: Facts) -> bool:
     """Whether one of its ranks may be loading or compiling. So may those of a node that does not report."""
-    record = get_group_record(name, snapshot)
+    record = get_group_record(name, facts)
     if record is None or record.state is not GroupState.RUNNING:
         return False
-    if snapshot.now - snapshot.last_ready_at.get(name, -math.inf) < STUCK_AFTER_S:
+    if facts.now - facts.last_ready_at.get(name, -math.inf) < STUCK_AFTER_S:
         # The checks may have failed only until then.
         return True
-    reports = snapshot.cluster.phase_reports(name).items()
+    reports = facts.cluster.phase_reports(name).items()
     done = {n for n, r in reports if r.generation == record.generation and (r.is_stuck or r.phase is Phase.READY)}
     return not done.issuperset(record.recovery.list_remaining_nodes(record.nodes))
 
 
-def list_published_causes(reason: Reason, group: str, snapshot: Snapshot) -> Iterator[Cause]:
+def list_published_causes(reason: Reason, group: str, facts: Facts) -> Iterator[Cause]:
     """Return those of the problems about the ranks of a group. They only supply the text of a message."""
-    layout = snapshot.group_layouts.get(group)
-    for node in filter(None, map(snapshot.cluster.nodes.get, layout.nodes if layout else ())):
+    layout = facts.group_layouts.get(group)
+    for node in filter(None, map(facts.cluster.nodes.get, layout.nodes if layout else ())):
         causes = (problem.cause for problem in node.health.problems)
         yield from (c for c in causes if c.reason is reason and c.component.startswith(f"rank/{group}/"))
 
 
-def _explain_stuck_group(name: str, node: str, snapshot: Snapshot) -> Cause:
+def _explain_stuck_group(name: str, node: str, facts: Facts) -> Cause:
     general = Cause(Reason.START_STUCK, f"does not complete the start of {name}", component=name, node=node)
-    cause = next(list_published_causes(Reason.START_STUCK, name, snapshot), general)
+    cause = next(list_published_causes(Reason.START_STUCK, name, facts), general)
     details = [cause.detail]
-    for other in list_involved_groups(name, snapshot):
-        if logged := next(list_published_causes(Reason.LOGGED_ERROR, other, snapshot), None):
+    for other in list_involved_groups(name, facts):
+        if logged := next(list_published_causes(Reason.LOGGED_ERROR, other, facts), None):
             details.append(f"{logged.culprit} logs: {logged.detail}")
     return replace(cause, reason=Reason.START_FAILED, detail="; ".join(filter(None, details)))

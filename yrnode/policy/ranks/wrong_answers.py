@@ -11,8 +11,8 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.lifecycle import FAILURE_RESET_S, PAST_STARTUP
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks.failed_handoffs import awaits_handoff, find_failed_handoff
 
@@ -51,34 +51,34 @@ def get_completed_request(rank: ComponentView) -> float:
     return rank.get_result(ANSWERS_CHECK).measurements.get("requested_at", -math.inf)
 
 
-def list_probed_ranks(group: GroupView, snapshot: Snapshot) -> list[ComponentView]:
-    return [rank for rank in snapshot.list_remaining_members(group) if _get_check(rank)]
+def list_probed_ranks(group: GroupView, facts: Facts) -> list[ComponentView]:
+    return [rank for rank in facts.list_remaining_members(group) if _get_check(rank)]
 
 
-def was_restart_useless(rank: ComponentView, snapshot: Snapshot) -> bool:
+def was_restart_useless(rank: ComponentView, facts: Facts) -> bool:
     """Whether the model has collapsed again soon after a restart for that reason."""
-    if snapshot.groups[rank.restart_unit].record.cause.reason is not Reason.MODEL_COLLAPSED:
+    if facts.groups[rank.restart_unit].record.cause.reason is not Reason.MODEL_COLLAPSED:
         return False
     history = rank.checks[ANSWERS_CHECK]
     # A new daemon finds an old collapse again, long after the rank has become ready.
     return not history.passed or rank.ready_at is None or history.failing_since - rank.ready_at < FAILURE_RESET_S
 
 
-def find_failed_trial(group: GroupView, snapshot: Snapshot) -> Cause | None:
+def find_failed_trial(group: GroupView, facts: Facts) -> Cause | None:
     """Return why the group's new revision has failed, if a rank of this node gives wrong answers or no handoff."""
-    causes = (find_wrong_answers(rank) or find_failed_handoff(rank) for rank in _list_ranks_on_trial(group, snapshot))
+    causes = (find_wrong_answers(rank) or find_failed_handoff(rank) for rank in _list_ranks_on_trial(group, facts))
     cause = next(filter(None, causes), None)
     return cause and replace(cause, reason=Reason.CHECK_FAILED)
 
 
-def awaits_probes(group: GroupView, snapshot: Snapshot) -> bool:
+def awaits_probes(group: GroupView, facts: Facts) -> bool:
     """Whether a rank of this node has yet to pass its first round of probes with the group's new revision."""
     return any(
-        (_get_check(rank) and not rank.checks[ANSWERS_CHECK].passed) or awaits_handoff(rank, snapshot)
-        for rank in _list_ranks_on_trial(group, snapshot)
+        (_get_check(rank) and not rank.checks[ANSWERS_CHECK].passed) or awaits_handoff(rank, facts)
+        for rank in _list_ranks_on_trial(group, facts)
     )
 
 
-def _list_ranks_on_trial(group: GroupView, snapshot: Snapshot) -> list[ComponentView]:
-    members = snapshot.list_remaining_members(group) if group.record.rollout.may_return else ()
+def _list_ranks_on_trial(group: GroupView, facts: Facts) -> list[ComponentView]:
+    members = facts.list_remaining_members(group) if group.record.rollout.may_return else ()
     return [member for member in members if member.state in PAST_STARTUP and not group.must_stop(member)]

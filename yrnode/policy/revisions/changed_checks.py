@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from yrnode.model.check_params import TimingParams
 from yrnode.model.check_result import CheckResult, CheckStatus
-from yrnode.model.snapshot import ComponentView
+from yrnode.model.facts import ComponentView
 from yrnode.model.spec import CheckLimits, CheckSpec, ComponentSpec
 from yrnode.policy.ranks.stall_limit import STALL_PERIODS
 

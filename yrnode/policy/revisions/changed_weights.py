@@ -7,47 +7,47 @@ compared with the copy on its own first node, because that of an added replica i
 from __future__ import annotations
 
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import Facts
 from yrnode.model.layout import GroupLayout
-from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components.cached_blocks import list_read_times
 from yrnode.policy.revisions.joined_groups import get_group_rollout, list_active_groups
 
 
-def list_examined_groups(snapshot: Snapshot) -> dict[str, str]:
+def list_examined_groups(facts: Facts) -> dict[str, str]:
     """Return the revision of each user of the cache whose first node this is."""
-    names = (name for name, layout in _list_used_layouts(snapshot).items() if layout.nodes[0] == snapshot.node_name)
-    return {name: get_group_rollout(name, snapshot).revision for name in names}
+    names = (name for name, layout in _list_used_layouts(facts).items() if layout.nodes[0] == facts.node_name)
+    return {name: get_group_rollout(name, facts).revision for name in names}
 
 
 @derive_once
-def collect_change_times(snapshot: Snapshot) -> dict[str, float]:
+def collect_change_times(facts: Facts) -> dict[str, float]:
     """Return by group when the model of its record was last changed, if its first node has reported that."""
     times = {}
-    for name, layout in _list_used_layouts(snapshot).items():
-        node = snapshot.cluster.nodes.get(layout.nodes[0])
+    for name, layout in _list_used_layouts(facts).items():
+        node = facts.cluster.nodes.get(layout.nodes[0])
         reported = node.health.revisions.used_weights_changed_at if node else {}
-        if changed_at := snapshot.revisions.used_weights_changed_at.get(name) or reported.get(name):
+        if changed_at := facts.revisions.used_weights_changed_at.get(name) or reported.get(name):
             times[name] = changed_at
     return times
 
 
-def reads_changed_weights(name: str, revision: str, snapshot: Snapshot) -> bool:
+def reads_changed_weights(name: str, revision: str, facts: Facts) -> bool:
     """Whether the group has read files that are newer than its blocks, or will do so to run the revision."""
-    layout = snapshot.revisions.get_layout(revision, name)
-    if layout is None or not _has_older_blocks(layout, snapshot):
+    layout = facts.revisions.get_layout(revision, name)
+    if layout is None or not _has_older_blocks(layout, facts):
         return False
-    running = get_group_rollout(name, snapshot).revision
-    if name not in list_active_groups(snapshot) or snapshot.revisions.is_different(name, running, revision):
+    running = get_group_rollout(name, facts).revision
+    if name not in list_active_groups(facts) or facts.revisions.is_different(name, running, revision):
         return True
-    changed_at = collect_change_times(snapshot).get(name, 0.0)
-    read_times = list_read_times(name, layout.block_kind, snapshot)
+    changed_at = collect_change_times(facts).get(name, 0.0)
+    read_times = list_read_times(name, layout.block_kind, facts)
     return bool(read_times) and min(read_times) < changed_at <= max(read_times)
 
 
-def list_weights_warnings(name: str, revision: str, snapshot: Snapshot) -> list[str]:
+def list_weights_warnings(name: str, revision: str, facts: Facts) -> list[str]:
     """Return a warning if a start of the group with the revision could find the blocks of overwritten weights."""
-    layout = snapshot.revisions.get_layout(revision, name)
-    if layout is None or not _has_older_blocks(layout, snapshot):
+    layout = facts.revisions.get_layout(revision, name)
+    if layout is None or not _has_older_blocks(layout, facts):
         return []
     cure = "stop the groups of that model, run yrnode restart cache, and start them"
     if not layout.has_fixed_seed:
@@ -56,26 +56,26 @@ def list_weights_warnings(name: str, revision: str, snapshot: Snapshot) -> list[
     return [f"{problem}; if the weights changed, a start can lead to wrong responses: {cure}"]
 
 
-def _has_older_blocks(layout: GroupLayout, snapshot: Snapshot) -> bool:
-    return layout.block_kind.digest in _list_outdated_digests(snapshot)
+def _has_older_blocks(layout: GroupLayout, facts: Facts) -> bool:
+    return layout.block_kind.digest in _list_outdated_digests(facts)
 
 
 @derive_once
-def _list_outdated_digests(snapshot: Snapshot) -> set[str]:
-    layouts = _list_used_layouts(snapshot)
+def _list_outdated_digests(facts: Facts) -> set[str]:
+    layouts = _list_used_layouts(facts)
     return {
         layouts[name].block_kind.digest
-        for name, changed_at in collect_change_times(snapshot).items()
-        if any(read_at < changed_at for read_at in list_read_times(name, layouts[name].block_kind, snapshot))
+        for name, changed_at in collect_change_times(facts).items()
+        if any(read_at < changed_at for read_at in list_read_times(name, layouts[name].block_kind, facts))
     }
 
 
 @derive_once
-def _list_used_layouts(snapshot: Snapshot) -> dict[str, GroupLayout]:
+def _list_used_layouts(facts: Facts) -> dict[str, GroupLayout]:
     """Return for each user of the cache the layout that it runs, or ran before its stop."""
     return {
         name: layout
-        for name in snapshot.group_layouts
-        if (layout := snapshot.revisions.get_layout(get_group_rollout(name, snapshot).revision, name))
+        for name in facts.group_layouts
+        if (layout := facts.revisions.get_layout(get_group_rollout(name, facts).revision, name))
         and layout.block_format
     }

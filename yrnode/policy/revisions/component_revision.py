@@ -9,56 +9,54 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.model.action import Catch, SaveRollout
+from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.components.successors import find_failed_rollout
 from yrnode.policy.revisions import trial
 from yrnode.policy.revisions.spare_rollouts import is_idle_spare
 
 
-def decide_rollout_actions(snapshot: Snapshot, catch: Catch) -> Iterator[SaveRollout]:
-    for name, state in snapshot.revisions.rollouts.items():
-        if not is_paused(name, snapshot) and not snapshot.shutting_down and not is_idle_spare(snapshot):
+def decide_rollout_actions(facts: Facts, catch: Catch) -> Iterator[SaveRollout]:
+    for name, state in facts.revisions.rollouts.items():
+        if not is_paused(name, facts) and not facts.shutting_down and not is_idle_spare(facts):
             with catch(f"rollout of {name}"):
-                yield from filter(None, [_roll_out(name, state, snapshot) or _finish_trial(name, state, snapshot)])
+                yield from filter(None, [_roll_out(name, state, facts) or _finish_trial(name, state, facts)])
 
 
-def _roll_out(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRollout | None:
+def _roll_out(name: str, state: RolloutState, facts: Facts) -> SaveRollout | None:
     # The request in etcd counts, so that it is stored before etcd stops.
-    request = snapshot.cluster.operator_requests.get(name)
+    request = facts.cluster.operator_requests.get(name)
     if request is None or (rollout := request.rollout) is None or rollout.attempt <= state.attempt:
         return None
-    if rollout.node not in ("", snapshot.node_name) or rollout.revision not in snapshot.revisions.rendered:
+    if rollout.node not in ("", facts.node_name) or rollout.revision not in facts.revisions.rendered:
         return None
     return SaveRollout(name, state.roll_out(rollout))
 
 
-def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRollout | None:
-    component = snapshot.components.get(name)
-    good = snapshot.revisions.rendered.get(state.good)
+def _finish_trial(name: str, state: RolloutState, facts: Facts) -> SaveRollout | None:
+    component = facts.components.get(name)
+    good = facts.revisions.rendered.get(state.good)
     if component is None:
         return None
-    parts = [part for part in snapshot.components.values() if part.spec.rollout_target == name]
-    if snapshot.revisions.is_outdated(name):
-        return _keep_installed(name, state, parts, snapshot)
+    parts = [part for part in facts.components.values() if part.spec.rollout_target == name]
+    if facts.revisions.is_outdated(name):
+        return _keep_installed(name, state, parts, facts)
     can_return = state.may_return and good and good.list_specs(name)
-    if can_return and (cause := next(filter(None, (trial.find_component_failure(p, snapshot) for p in parts)), None)):
-        reason = str(replace(cause, node=snapshot.node_name))
+    if can_return and (cause := next(filter(None, (trial.find_component_failure(p, facts) for p in parts)), None)):
+        reason = str(replace(cause, node=facts.node_name))
         return SaveRollout(name, state.return_to_good(reason))
     is_ready = all(part.state is ComponentState.READY and part.exit_cause is None for part in parts)
-    if is_ready and (proven := trial.record_success(state, component.ready_at, snapshot.now)):
+    if is_ready and (proven := trial.record_success(state, component.ready_at, facts.now)):
         return SaveRollout(name, proven)
     return None
 
 
-def _keep_installed(
-    name: str, state: RolloutState, parts: list[ComponentView], snapshot: Snapshot
-) -> SaveRollout | None:
+def _keep_installed(name: str, state: RolloutState, parts: list[ComponentView], facts: Facts) -> SaveRollout | None:
     """Return to the revision that still serves, if the successor with the new one has failed."""
-    cause = next(filter(None, (find_failed_rollout(part, snapshot) for part in parts)), None)
-    if cause is None or state.revision != snapshot.revisions.assigned[name]:
+    cause = next(filter(None, (find_failed_rollout(part, facts) for part in parts)), None)
+    if cause is None or state.revision != facts.revisions.assigned[name]:
         return None
-    reason = f"{replace(cause, node=snapshot.node_name)}; the previous relay keeps serving"
-    return SaveRollout(name, replace(state, good=snapshot.revisions.installed[name]).return_to_good(reason))
+    reason = f"{replace(cause, node=facts.node_name)}; the previous relay keeps serving"
+    return SaveRollout(name, replace(state, good=facts.revisions.installed[name]).return_to_good(reason))

@@ -6,27 +6,27 @@ The highest number counts. For equal numbers the one in etcd counts, and so does
 from __future__ import annotations
 
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import Facts
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, get_number
 from yrnode.model.rollout_target import StatePlace
-from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import protocol
 
 MAX_REVISIONS_AHEAD = 10**6
 """No node can have missed more. A number that is further ahead is replaced, or none would be left for `apply`."""
 
 
-def choose_current(snapshot: Snapshot) -> str:
+def choose_current(facts: Facts) -> str:
     """Return the revision that this node should have as the current one."""
-    own = snapshot.revisions.current
-    stored = None if _has_wrong_mark(snapshot) else snapshot.cluster.current_revision
+    own = facts.revisions.current
+    stored = None if _has_wrong_mark(facts) else facts.cluster.current_revision
     return stored.id if stored and 0 <= get_number(stored.id) - get_number(own) <= MAX_REVISIONS_AHEAD else own
 
 
-def _has_wrong_mark(snapshot: Snapshot) -> bool:
+def _has_wrong_mark(facts: Facts) -> bool:
     """Whether a node with an empty disk has taken this cluster for a new one, and stored its file as secured."""
-    revisions = snapshot.revisions
-    stored = snapshot.cluster.current_revision
+    revisions = facts.revisions
+    stored = facts.cluster.current_revision
     if stored is None or not stored.is_secured or get_number(stored.id) != 1 or revisions.is_provisional:
         return False
     own = revisions.rendered.get(revisions.current)
@@ -41,60 +41,58 @@ def should_make_current(chosen: str, revisions: RevisionView, *, is_stored: bool
     return chosen != revisions.current or not revisions.rollouts
 
 
-def should_store_current(snapshot: Snapshot) -> bool:
+def should_store_current(facts: Facts) -> bool:
     """Whether this node writes its revision to etcd: the first one of the cluster, or one that etcd has lost."""
-    revisions = snapshot.revisions
-    is_stored = snapshot.cluster.current_id == choose_current(snapshot) and not _has_wrong_mark(snapshot)
-    if not snapshot.cluster_synced or is_stored:
+    revisions = facts.revisions
+    is_stored = facts.cluster.current_id == choose_current(facts) and not _has_wrong_mark(facts)
+    if not facts.cluster_synced or is_stored:
         return False
     if not revisions.is_provisional:
         return True
-    is_known = any(node.health.revisions.current for node in snapshot.cluster.nodes.values())
-    return not is_known and snapshot.node_name == revisions.rendered[revisions.current].nodes[0]
+    is_known = any(node.health.revisions.current for node in facts.cluster.nodes.values())
+    return not is_known and facts.node_name == revisions.rendered[revisions.current].nodes[0]
 
 
-def list_needed_revisions(snapshot: Snapshot) -> frozenset[str]:
+def list_needed_revisions(facts: Facts) -> frozenset[str]:
     """Return the current revision, and all that a target runs, is about to run or needs for a return."""
-    revisions = snapshot.revisions
-    states = [known.record.rollout for known in snapshot.groups.values()]
-    states += [stored.record.rollout for stored in snapshot.cluster.records.values()]
+    revisions = facts.revisions
+    states = [known.record.rollout for known in facts.groups.values()]
+    states += [stored.record.rollout for stored in facts.cluster.records.values()]
     states += revisions.rollouts.values()
-    reports = (node.health.revisions for node in snapshot.cluster.nodes.values())
+    reports = (node.health.revisions for node in facts.cluster.nodes.values())
     states += (reported.rollout for report in reports for reported in report.components.values())
-    needed = {revisions.current, choose_current(snapshot), revisions.router_revision, *revisions.installed.values()}
+    needed = {revisions.current, choose_current(facts), revisions.router_revision, *revisions.installed.values()}
     needed.update(revision for state in states for revision in (state.revision, state.good, state.returned_from))
-    needed.update(request.rollout.revision for request in snapshot.operator_requests.values() if request.rollout)
+    needed.update(request.rollout.revision for request in facts.operator_requests.values() if request.rollout)
     return frozenset(filter(get_number, needed))
 
 
-def list_component_rollouts(name: str, snapshot: Snapshot) -> dict[str, ComponentRollout]:
+def list_component_rollouts(name: str, facts: Facts) -> dict[str, ComponentRollout]:
     """Return by node what the present nodes of a target that is no group have published."""
-    if snapshot.revisions.targets[name].state_place is StatePlace.OWN_NODES:
+    if facts.revisions.targets[name].state_place is StatePlace.OWN_NODES:
         # Only its own node has recorded that it runs there.
-        return dict(_index_component_rollouts(snapshot).get(name, {}))
-    nodes = snapshot.names.component_nodes.get(name, ())
-    return {node: found for node in nodes if (found := snapshot.cluster.get_component_report(node, name))}
+        return dict(_index_component_rollouts(facts).get(name, {}))
+    nodes = facts.names.component_nodes.get(name, ())
+    return {node: found for node in nodes if (found := facts.cluster.get_component_report(node, name))}
 
 
 @derive_once
-def _index_component_rollouts(snapshot: Snapshot) -> dict[str, dict[str, ComponentRollout]]:
+def _index_component_rollouts(facts: Facts) -> dict[str, dict[str, ComponentRollout]]:
     by_target: dict[str, dict[str, ComponentRollout]] = {}
-    for node in sorted(snapshot.cluster.nodes):
-        for name, rollout in snapshot.cluster.nodes[node].health.revisions.components.items():
+    for node in sorted(facts.cluster.nodes):
+        for name, rollout in facts.cluster.nodes[node].health.revisions.components.items():
             by_target.setdefault(name, {})[node] = rollout
     return by_target
 
 
-def find_change_blocker(snapshot: Snapshot) -> str:
+def find_change_blocker(facts: Facts) -> str:
     """Return why `apply` and `rollout` are rejected at present, or an empty string."""
-    if not snapshot.etcd_available or not snapshot.cluster_synced:
+    if not facts.etcd_available or not facts.cluster_synced:
         return "etcd is unreachable; nothing was changed; retry when it is back"
-    if snapshot.write_rejection is not None:
+    if facts.write_rejection is not None:
         return "etcd rejects writes; see yrnode status"
-    known = [node.health.revisions.current for node in snapshot.cluster.nodes.values()]
-    known += [] if snapshot.revisions.is_provisional else [snapshot.revisions.current]
-    if not snapshot.records_restored or max(map(get_number, known), default=0) > get_number(
-        snapshot.cluster.current_id
-    ):
+    known = [node.health.revisions.current for node in facts.cluster.nodes.values()]
+    known += [] if facts.revisions.is_provisional else [facts.revisions.current]
+    if not facts.records_restored or max(map(get_number, known), default=0) > get_number(facts.cluster.current_id):
         return "etcd lost data, which the nodes are restoring; retry in a few seconds"
-    return protocol.describe_mismatch(snapshot)
+    return protocol.describe_mismatch(facts)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.facts import Facts
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
@@ -13,7 +14,6 @@ from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
 from yrnode.model.rollout_target import RolloutProgress, RolloutTarget, StatePlace, TargetStatus
-from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.node_faults import read_faults
@@ -31,23 +31,23 @@ REPLACED_MOUNTS = (
 )
 
 
-def build_revision_report(snapshot: Snapshot) -> RevisionReport:
-    revisions = snapshot.revisions
+def build_revision_report(facts: Facts) -> RevisionReport:
+    revisions = facts.revisions
     components = {}
     for name, state in revisions.rollouts.items():
-        if view := snapshot.components.get(name):
+        if view := facts.components.get(name):
             if name == ROUTER:
-                view = next((p for p in routers.list_parts(snapshot) if p.state is not ComponentState.READY), view)
+                view = next((p for p in routers.list_parts(facts) if p.state is not ComponentState.READY), view)
             # Not `assigned`, which follows the state only in the next reconcile.
             is_outdated = revisions.installed.get(name) != state.revision
             is_ending = is_outdated or (view.exit_cause is not None and view.state in RUNNING)
             shown = ComponentState.STOPPING if is_ending else view.state
-            lends_port = name == ROUTER and any(part.lends_port for part in routers.list_parts(snapshot))
-            components[name] = ComponentRollout(state, shown, should_run(view, snapshot), lends_port)
+            lends_port = name == ROUTER and any(part.lends_port for part in routers.list_parts(facts))
+            components[name] = ComponentRollout(state, shown, should_run(view, facts), lends_port)
     start_s = {
         name: round(seconds)
-        for name, seconds in snapshot.start_times.groups.items()
-        if name in snapshot.groups and snapshot.groups[name].nodes[:1] == (snapshot.node_name,)
+        for name, seconds in facts.start_times.groups.items()
+        if name in facts.groups and facts.groups[name].nodes[:1] == (facts.node_name,)
     }
     current = "" if revisions.is_provisional else revisions.current
     return RevisionReport(
@@ -66,62 +66,62 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
     )
 
 
-def collect_revision_reports(snapshot: Snapshot) -> dict[str, RevisionReport]:
+def collect_revision_reports(facts: Facts) -> dict[str, RevisionReport]:
     """Return the revision report of each present node."""
-    nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
+    nodes = facts.cluster.nodes if facts.cluster_synced else {}
     reports = {name: node.health.revisions for name, node in nodes.items()}
-    return reports | {snapshot.node_name: build_revision_report(snapshot)}
+    return reports | {facts.node_name: build_revision_report(facts)}
 
 
-def find_replaced_mounts(snapshot: Snapshot) -> dict[str, list[str]]:
+def find_replaced_mounts(facts: Facts) -> dict[str, list[str]]:
     """Return the nodes whose containers have old files, by the paths of these."""
-    reports = sorted(collect_revision_reports(snapshot).items())
+    reports = sorted(collect_revision_reports(facts).items())
     return group_pairs((report.replaced_mounts, node) for node, report in reports if report.replaced_mounts)
 
 
-def list_mount_warnings(snapshot: Snapshot) -> list[str]:
-    found = find_replaced_mounts(snapshot).items()
+def list_mount_warnings(facts: Facts) -> list[str]:
+    found = find_replaced_mounts(facts).items()
     return [WARNING_MARK + REPLACED_MOUNTS.format(nodes=shorten_names(nodes), paths=paths) for paths, nodes in found]
 
 
-def list_target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
+def list_target_statuses(facts: Facts) -> list[TargetStatus]:
     """Return the rollout status of every target, in the order of their tiers."""
-    revisions = snapshot.revisions
-    own = build_revision_report(snapshot).components
+    revisions = facts.revisions
+    own = build_revision_report(facts).components
     statuses: list[TargetStatus] = []
     for name, target in revisions.component_targets.items():
-        statuses += _list_components(name, target, own.get(name), snapshot)
-    for name, layout in snapshot.group_layouts.items():
-        if (record := operator_requests.get_group_record(name, snapshot)) and record.rollout.revision:
+        statuses += _list_components(name, target, own.get(name), facts)
+    for name, layout in facts.group_layouts.items():
+        if (record := operator_requests.get_group_record(name, facts)) and record.rollout.revision:
             status = TargetStatus(
                 name=name,
                 tier=Tier.CACHE if layout.is_cache else Tier.ENGINE,
                 rollout=record.rollout,
-                progress=_evaluate_group(name, record, snapshot),
+                progress=_evaluate_group(name, record, facts),
                 is_removed=revisions.get_layout(revisions.current, name) is None,
             )
             status = status if status.is_removed else _compare_with_current(status, revisions)
-            if layout.is_cache and (change := find_outdated_endpoints(record, snapshot)):
+            if layout.is_cache and (change := find_outdated_endpoints(record, facts)):
                 status = replace(status, is_pending=True, changes=(*status.changes, change))
             statuses.append(status)
-    if snapshot.cluster.fences:
-        statuses = [replace(status, fenced_nodes=_list_fenced_nodes(status, snapshot)) for status in statuses]
+    if facts.cluster.fences:
+        statuses = [replace(status, fenced_nodes=_list_fenced_nodes(status, facts)) for status in statuses]
     return sorted(statuses, key=lambda status: status.order)
 
 
-def _list_fenced_nodes(status: TargetStatus, snapshot: Snapshot) -> tuple[str, ...]:
+def _list_fenced_nodes(status: TargetStatus, facts: Facts) -> tuple[str, ...]:
     """Return those that the target needs in the current revision. The cache works without them."""
-    current = snapshot.revisions.rendered.get(snapshot.revisions.current)
+    current = facts.revisions.rendered.get(facts.revisions.current)
     if current is None or status.tier is Tier.CACHE:
         return ()
     if status.tier is Tier.ENGINE:
         needed = current.layouts[status.name].nodes if status.name in current.layouts else ()
     elif status.tier is Tier.ETCD:
         # A member restarts only while all others run.
-        needed = tuple(node for node in current.list_nodes(status.name) if node not in snapshot.cluster.nodes)
+        needed = tuple(node for node in current.list_nodes(status.name) if node not in facts.cluster.nodes)
     else:
         needed = (status.node,) if status.node else current.list_nodes(status.name)
-    return tuple(node for node in needed if node in snapshot.cluster.fences)
+    return tuple(node for node in needed if node in facts.cluster.fences)
 
 
 def _compare_with_current(status: TargetStatus, revisions: RevisionView) -> TargetStatus:
@@ -135,35 +135,35 @@ def _compare_with_current(status: TargetStatus, revisions: RevisionView) -> Targ
     return replace(status, is_pending=True, has_returned=has_returned, changes=changes)
 
 
-def _evaluate_group(name: str, record: GroupRecord, snapshot: Snapshot) -> RolloutProgress:
-    requests = operator_requests.find_requested_rollouts(snapshot)
+def _evaluate_group(name: str, record: GroupRecord, facts: Facts) -> RolloutProgress:
+    requests = operator_requests.find_requested_rollouts(facts)
     if any(name in (first, *rollout.joined_groups) for first, rollout in requests.items()):
         return RolloutProgress.REQUESTED
-    if operator_requests.is_stopped(name, snapshot):
+    if operator_requests.is_stopped(name, facts):
         return RolloutProgress.STOPPED
-    if is_serving(name, snapshot):
-        reports = snapshot.cluster.phase_reports(name).values()
+    if is_serving(name, facts):
+        reports = facts.cluster.phase_reports(name).values()
         if any(report.fails_probes for report in reports):
             return RolloutProgress.FAILING
-        is_waiting = any(report.awaits_probes for report in reports) or _waits_for_router(name, snapshot)
+        is_waiting = any(report.awaits_probes for report in reports) or _waits_for_router(name, facts)
         return RolloutProgress.STARTING if is_waiting else RolloutProgress.READY
     if record.state is GroupState.FAILED or record.failures:
         return RolloutProgress.FAILING
-    if record.state is not GroupState.RUNNING and find_broken_service(name, snapshot):
+    if record.state is not GroupState.RUNNING and find_broken_service(name, facts):
         return RolloutProgress.WAITING
-    nodes = snapshot.group_layouts[name].nodes
-    lacks_node = any(node in snapshot.absent_nodes or operator_requests.is_stopped(node, snapshot) for node in nodes)
+    nodes = facts.group_layouts[name].nodes
+    lacks_node = any(node in facts.absent_nodes or operator_requests.is_stopped(node, facts) for node in nodes)
     return RolloutProgress.WAITING if lacks_node or record.rollout.follows_current else RolloutProgress.STARTING
 
 
-def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
+def _waits_for_router(name: str, facts: Facts) -> bool:
     """Whether a working router still lacks the group.
 
     A router that does not work is not waited for: it may need a rollout itself.
     """
-    if name not in snapshot.router_layout.groups or route.has_failed(snapshot):
+    if name not in facts.router_layout.groups or route.has_failed(facts):
         return False
-    present = routers.list_present_routers(snapshot).values()
+    present = routers.list_present_routers(facts).values()
     return any(_is_working(node) and name not in (node.health.routed_groups or ()) for node in present)
 
 
@@ -172,28 +172,28 @@ def _is_working(router: NodeRegistration) -> bool:
     return routers.should_run(router) and not faults.is_router_impaired and not faults.is_service_failing
 
 
-def _waits_for_backends(node: str, snapshot: Snapshot) -> bool:
+def _waits_for_backends(node: str, facts: Facts) -> bool:
     """Whether a ready router does not serve yet, although another one does."""
-    found = routers.list_present_routers(snapshot).get(node)
-    serving = routers.list_serving_routers(snapshot)
+    found = routers.list_present_routers(facts).get(node)
+    serving = routers.list_serving_routers(facts)
     return found is not None and _is_working(found) and bool(serving) and node not in serving
 
 
 def _list_components(
-    name: str, target: RolloutTarget, own: ComponentRollout | None, snapshot: Snapshot
+    name: str, target: RolloutTarget, own: ComponentRollout | None, facts: Facts
 ) -> Iterator[TargetStatus]:
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     current_nodes = dict.fromkeys(revisions.rendered[revisions.current].list_nodes(name))
-    reported = list_component_rollouts(name, snapshot) if snapshot.cluster_synced else {}
+    reported = list_component_rollouts(name, facts) if facts.cluster_synced else {}
     if own is not None:
-        reported[snapshot.node_name] = own
+        reported[facts.node_name] = own
     if not reported and not target.is_node_by_node and name in revisions.rollouts:
-        should_run = bool(snapshot.names.component_nodes.get(name))
+        should_run = bool(facts.names.component_nodes.get(name))
         if should_run or current_nodes:
             reported[""] = ComponentRollout(revisions.rollouts[name], ComponentState.STOPPED, should_run)
-    if target.needs_quorum and snapshot.cluster_synced:
+    if target.needs_quorum and facts.cluster_synced:
         # A new member reports only after it has read the revision.
-        for node in [node for node in current_nodes if node in snapshot.cluster.nodes and node not in reported]:
+        for node in [node for node in current_nodes if node in facts.cluster.nodes and node not in reported]:
             reported[node] = ComponentRollout(RolloutState(revisions.current), ComponentState.CLEANING)
     # A target that changes on all its nodes at once is one step.
     for node, component in list(reported.items())[: None if target.is_node_by_node else 1]:
@@ -202,21 +202,21 @@ def _list_components(
             node=node if target.is_node_by_node else "",
             tier=target.tier,
             rollout=component.rollout,
-            progress=_evaluate_component(name, node, component, snapshot),
+            progress=_evaluate_component(name, node, component, facts),
             is_removed=target.state_place is StatePlace.OWN_NODES and node not in current_nodes,
-            needed_by=list_dependent_groups(name, snapshot),
+            needed_by=list_dependent_groups(name, facts),
         )
         yield _compare_with_current(status, revisions)
 
 
-def _evaluate_component(name: str, node: str, component: ComponentRollout, snapshot: Snapshot) -> RolloutProgress:
-    request = snapshot.operator_requests.get(name)
+def _evaluate_component(name: str, node: str, component: ComponentRollout, facts: Facts) -> RolloutProgress:
+    request = facts.operator_requests.get(name)
     rollout = request.rollout if request else None
     if rollout and rollout.node in ("", node) and rollout.attempt > component.rollout.attempt:
         return RolloutProgress.REQUESTED
     if not component.should_run:
         return RolloutProgress.STOPPED
-    if name == ROUTER and component.state is ComponentState.READY and _waits_for_backends(node, snapshot):
+    if name == ROUTER and component.state is ComponentState.READY and _waits_for_backends(node, facts):
         return RolloutProgress.STARTING
     return _PROGRESS.get(component.state, RolloutProgress.STARTING)
 

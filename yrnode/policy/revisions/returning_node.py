@@ -11,12 +11,12 @@ from dataclasses import replace
 from yrnode.model.action import AcceptRequest, Action, RemoveFence, SaveRollout
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.facts import Facts
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
-from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import fences, images
 from yrnode.policy.revisions import rollout_plan
 from yrnode.policy.revisions.current import choose_current
@@ -26,25 +26,25 @@ from yrnode.policy.revisions.rollout_order import order_pending_targets
 from yrnode.policy.revisions.rollout_plan import RolloutPlan
 
 
-def postpone_fence_removal(action: Action, snapshot: Snapshot) -> Action | None:
+def postpone_fence_removal(action: Action, facts: Facts) -> Action | None:
     """Return what to do in place of the action: a missed rollout, nothing for now, or the action itself."""
-    if not isinstance(action, RemoveFence) or not fences.is_returning(snapshot):
+    if not isinstance(action, RemoveFence) or not fences.is_returning(facts):
         return action
-    if images.find_missed_image(snapshot) or not _has_checked_revision(snapshot):
+    if images.find_missed_image(facts) or not _has_checked_revision(facts):
         return None
-    statuses = list_target_statuses(snapshot)
-    for status in order_pending_targets(statuses, snapshot.router_layout.replicas).left_out:
-        if snapshot.node_name in status.fenced_nodes:
-            plan = rollout_plan.plan_rollout(status.name, snapshot, status.node)
-            if _is_due(status, statuses) and _is_safe(plan, snapshot):
-                return _roll_out(status, plan, snapshot)
+    statuses = list_target_statuses(facts)
+    for status in order_pending_targets(statuses, facts.router_layout.replicas).left_out:
+        if facts.node_name in status.fenced_nodes:
+            plan = rollout_plan.plan_rollout(status.name, facts, status.node)
+            if _is_due(status, statuses) and _is_safe(plan, facts):
+                return _roll_out(status, plan, facts)
     return action
 
 
-def _has_checked_revision(snapshot: Snapshot) -> bool:
-    check = snapshot.revisions.check
+def _has_checked_revision(facts: Facts) -> bool:
+    check = facts.revisions.check
     is_checking = any(flags.result is FlagResult.CHECKING for flags in check.flags.values())
-    return check.revision == choose_current(snapshot) and not is_checking
+    return check.revision == choose_current(facts) and not is_checking
 
 
 def _is_due(status: TargetStatus, statuses: Sequence[TargetStatus]) -> bool:
@@ -59,26 +59,26 @@ def _is_due(status: TargetStatus, statuses: Sequence[TargetStatus]) -> bool:
     return not any(other.name == status.name and other.is_pending and not other.fenced_nodes for other in statuses)
 
 
-def _is_safe(plan: RolloutPlan, snapshot: Snapshot) -> bool:
-    if plan.interrupted or rollout_plan.find_rejection(plan, snapshot):
+def _is_safe(plan: RolloutPlan, facts: Facts) -> bool:
+    if plan.interrupted or rollout_plan.find_rejection(plan, facts):
         return False
-    problems, _ = rollout_plan.evaluate_checks(plan, snapshot, {})
-    return not problems and not any(rollout_plan.evaluate_earlier_steps(plan, snapshot))
+    problems, _ = rollout_plan.evaluate_checks(plan, facts, {})
+    return not problems and not any(rollout_plan.evaluate_earlier_steps(plan, facts))
 
 
-def _roll_out(status: TargetStatus, plan: RolloutPlan, snapshot: Snapshot) -> AcceptRequest | SaveRollout:
-    current = snapshot.revisions.current
+def _roll_out(status: TargetStatus, plan: RolloutPlan, facts: Facts) -> AcceptRequest | SaveRollout:
+    current = facts.revisions.current
     if status.node:
         # A target has one request, which may be in use for another node.
         return SaveRollout(status.name, status.rollout.roll_out(RolloutRequest(current, status.rollout.attempt)))
-    attempt = 1 + max(get_last_attempt(status.name, snapshot), status.rollout.attempt)
-    previous = snapshot.operator_requests.get(status.name, OperatorRequest(0))
+    attempt = 1 + max(get_last_attempt(status.name, facts), status.rollout.attempt)
+    previous = facts.operator_requests.get(status.name, OperatorRequest(0))
     request = replace(
         previous,
         seq=(previous.seq + 1) % END,
-        requested_by=snapshot.node_name,
-        reason=f"rollout of {name_revision(current)}, because node {snapshot.node_name} rejoined",
-        requested_at=snapshot.to_node_time(snapshot.now).wall,
+        requested_by=facts.node_name,
+        reason=f"rollout of {name_revision(current)}, because node {facts.node_name} rejoined",
+        requested_at=facts.to_node_time(facts.now).wall,
         restart=None,
         rollout=RolloutRequest(current, attempt, tuple(plan.joined)),
     )

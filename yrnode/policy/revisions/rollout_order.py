@@ -1,6 +1,6 @@
 """Decide which targets `yrnode rollout` changes, in which order, and which ones it skips or waits for.
 
-The command calls this with what its daemon reports, so it needs no snapshot.
+The command calls this with what its daemon reports, so it needs no facts.
 """
 
 from __future__ import annotations

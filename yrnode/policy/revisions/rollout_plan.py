@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 
 from yrnode.model.blockers import describe_reduction, name_flag_check
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import Facts
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import ROUTER, find_cache
 from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
-from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
 from yrnode.policy.components.routers import list_other_serving_routers
@@ -43,23 +43,23 @@ class RolloutPlan:
     typical_s: float | None = None
 
 
-def plan_rollout(target: str, snapshot: Snapshot, member: str = "") -> RolloutPlan:
-    revisions = snapshot.revisions
-    if target not in snapshot.group_layouts:
-        is_router = revisions.has_tier(target, Tier.ROUTER) and bool(snapshot.router_layout.nodes)
-        has_outage = is_router and _stops_last_router(member, snapshot)
-        typical_s = snapshot.start_times.components.get(target)
+def plan_rollout(target: str, facts: Facts, member: str = "") -> RolloutPlan:
+    revisions = facts.revisions
+    if target not in facts.group_layouts:
+        is_router = revisions.has_tier(target, Tier.ROUTER) and bool(facts.router_layout.nodes)
+        has_outage = is_router and _stops_last_router(member, facts)
+        typical_s = facts.start_times.components.get(target)
         return RolloutPlan(target, member, has_outage=has_outage, typical_s=typical_s)
-    joined = find_joined_groups(target, lambda _: revisions.current, snapshot)
+    joined = find_joined_groups(target, lambda _: revisions.current, facts)
     names = [target, *joined]
-    cache = find_cache(snapshot.group_layouts)
+    cache = find_cache(facts.group_layouts)
     if cache in names and any(spec.restarts_groups for spec in revisions.rendered[revisions.current].specs):
-        names = list(snapshot.group_layouts)
-    serving = _list_maybe_serving(snapshot)
+        names = list(facts.group_layouts)
+    serving = _list_maybe_serving(facts)
     interrupted = tuple(name for name in names if name != cache and name in serving)
-    is_replaceable = interrupted and set(interrupted) <= set(snapshot.router_layout.replicas)
-    substitutes = tuple(list_substitutes(names, snapshot)) if is_replaceable else ()
-    times = _collect_start_times(snapshot)
+    is_replaceable = interrupted and set(interrupted) <= set(facts.router_layout.replicas)
+    substitutes = tuple(list_substitutes(names, facts)) if is_replaceable else ()
+    times = _collect_start_times(facts)
     known = [times[name] for name in interrupted if name in times]
     cache_s = times.get(cache, 0) if cache in names else 0
     return RolloutPlan(
@@ -73,142 +73,142 @@ def plan_rollout(target: str, snapshot: Snapshot, member: str = "") -> RolloutPl
 
 
 @derive_once
-def _collect_start_times(snapshot: Snapshot) -> dict[str, int]:
-    return {name: s for report in collect_revision_reports(snapshot).values() for name, s in report.start_s.items()}
+def _collect_start_times(facts: Facts) -> dict[str, int]:
+    return {name: s for report in collect_revision_reports(facts).values() for name, s in report.start_s.items()}
 
 
 @derive_once
-def _list_maybe_serving(snapshot: Snapshot) -> set[str]:
-    return {name for name in snapshot.group_layouts if may_serve(name, snapshot)}
+def _list_maybe_serving(facts: Facts) -> set[str]:
+    return {name for name in facts.group_layouts if may_serve(name, facts)}
 
 
-def _stops_last_router(member: str, snapshot: Snapshot) -> bool:
+def _stops_last_router(member: str, facts: Facts) -> bool:
     """Whether clients lose their router. `member`: empty for all steps together."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     if not revisions.has_router_on_each_node:
-        return closes_router_port(revisions.assigned[ROUTER], "", snapshot)
-    for status in list_target_statuses(snapshot):
+        return closes_router_port(revisions.assigned[ROUTER], "", facts)
+    for status in list_target_statuses(facts):
         if status.name != ROUTER or member not in ("", status.node):
             continue
-        stops = status.is_removed or closes_router_port(status.rollout.revision, status.node, snapshot)
+        stops = status.is_removed or closes_router_port(status.rollout.revision, status.node, facts)
         has_new_port = not status.is_removed and any(change.key == "router.port" for change in status.changes)
-        has_new_scheme = not status.is_removed and changes_router_scheme(status.rollout.revision, snapshot)
-        if has_new_port or has_new_scheme or (stops and not list_other_serving_routers(status.node, snapshot)):
+        has_new_scheme = not status.is_removed and changes_router_scheme(status.rollout.revision, facts)
+        if has_new_port or has_new_scheme or (stops and not list_other_serving_routers(status.node, facts)):
             return True
     return False
 
 
-def changes_router_scheme(running: str, snapshot: Snapshot) -> bool:
+def changes_router_scheme(running: str, facts: Facts) -> bool:
     """Whether the current revision turns TLS on or off, so that clients need another URL."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     old, new = map(revisions.get_router_layout, (running, revisions.current))
     return old is not None and new is not None and bool(old.nodes) and old.has_tls != new.has_tls
 
 
-def closes_router_port(running: str, node: str, snapshot: Snapshot) -> bool:
+def closes_router_port(running: str, node: str, facts: Facts) -> bool:
     """Whether the process that has it stops for the current revision. `node`: empty for a single router."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     if not revisions.needs_restart(ROUTER, running, revisions.current) or revisions.keeps_relay(
         running, revisions.current
     ):
         return False
-    return not can_pass_port(running, node, snapshot)
+    return not can_pass_port(running, node, facts)
 
 
-def replaces_relay(snapshot: Snapshot) -> bool:
+def replaces_relay(facts: Facts) -> bool:
     """Whether the relay of a single router gets a successor with the current revision."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     running = revisions.assigned.get(ROUTER, "")
     restarts = revisions.needs_restart(ROUTER, running, revisions.current)
     keeps_relay = revisions.keeps_relay(running, revisions.current)
-    return restarts and not keeps_relay and can_pass_port(running, "", snapshot)
+    return restarts and not keeps_relay and can_pass_port(running, "", facts)
 
 
-def can_pass_port(running: str, node: str, snapshot: Snapshot) -> bool:
+def can_pass_port(running: str, node: str, facts: Facts) -> bool:
     """Whether the node's relay can pass its port to one with the current revision."""
-    reports = collect_revision_reports(snapshot).items()
+    reports = collect_revision_reports(facts).items()
     reported = (report.components.get(ROUTER) for name, report in reports if node in ("", name))
     lends_port = any(router is not None and router.lends_port for router in reported)
-    return lends_port and snapshot.revisions.keeps_listener(running, snapshot.revisions.current)
+    return lends_port and facts.revisions.keeps_listener(running, facts.revisions.current)
 
 
-def may_serve(name: str, snapshot: Snapshot) -> bool:
+def may_serve(name: str, facts: Facts) -> bool:
     """Whether no node reports that the group does not serve. Ranks also serve while their daemon is absent."""
-    record = get_group_record(name, snapshot)
-    reports = snapshot.cluster.phase_reports(name)
-    if record is None or record.state is not GroupState.RUNNING or list_fenced_members(name, snapshot):
+    record = get_group_record(name, facts)
+    reports = facts.cluster.phase_reports(name)
+    if record is None or record.state is not GroupState.RUNNING or list_fenced_members(name, facts):
         return False
     nodes = record.recovery.list_remaining_nodes(record.nodes)
     return all(reports[node].phase is Phase.READY for node in nodes if node in reports)
 
 
-def find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
+def find_rejection(plan: RolloutPlan, facts: Facts) -> str:
     """Return why the rollout is not possible, not even by force."""
-    revisions = snapshot.revisions
+    revisions = facts.revisions
     current = name_revision(revisions.current)
     names = (plan.target, *plan.joined)
-    if (newer := choose_current(snapshot)) != revisions.current or revisions.is_provisional:
+    if (newer := choose_current(facts)) != revisions.current or revisions.is_provisional:
         return f"this node cannot use {name_revision(newer)}: {revisions.describe_unavailable(newer)}"
     for name in (ALL_TARGETS, *names):
-        if is_paused(name, snapshot):
+        if is_paused(name, facts):
             return f"{name} is paused; first run: yrnode resume {name}"
     for name in names:
-        if name in snapshot.group_layouts and revisions.get_layout(revisions.current, name) is None:
+        if name in facts.group_layouts and revisions.get_layout(revisions.current, name) is None:
             reason = f", and {plan.joined[name]}" if name in plan.joined else ""
             return f"{current} does not have {name}{reason}; first run: yrnode stop {name}"
-    for first, other in find_requested_rollouts(snapshot).items():
+    for first, other in find_requested_rollouts(facts).items():
         if first != plan.target and not {first, *other.joined_groups}.isdisjoint(names):
             return f"the rollout of {first} is in progress; retry when it has finished"
-    for node in _list_nodes(plan, snapshot):
-        if node not in snapshot.cluster.nodes:
+    for node in _list_nodes(plan, facts):
+        if node not in facts.cluster.nodes:
             return f"{current} needs node {node}, which is absent; start yrnode there, or apply a revision without it"
-        check = snapshot.cluster.nodes[node].health.revisions.check
+        check = facts.cluster.nodes[node].health.revisions.check
         if check.revision == revisions.current and check.is_unusable:
             # The target would stop, and without a failed start it would not return.
             return f"node {node} rejects {current}: {check.problem}"
-    restarting = (name for name in names if not _can_wait_for_nodes(name, plan, snapshot))
-    for record in filter(None, (get_group_record(name, snapshot) for name in restarting)):
-        for node in sorted(set(record.nodes) - snapshot.cluster.nodes.keys() - snapshot.cluster.fences.keys()):
+    restarting = (name for name in names if not _can_wait_for_nodes(name, plan, facts))
+    for record in filter(None, (get_group_record(name, facts) for name in restarting)):
+        for node in sorted(set(record.nodes) - facts.cluster.nodes.keys() - facts.cluster.fences.keys()):
             return f"node {node} is absent; if it is powered off, first run: yrnode fence {node} --confirm-off"
     if plan.target in revisions.targets and revisions.targets[plan.target].needs_quorum:
-        return _find_unready_member(plan, snapshot)
-    return _find_missing_node(plan, snapshot)
+        return _find_unready_member(plan, facts)
+    return _find_missing_node(plan, facts)
 
 
-def list_rejecting_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
+def list_rejecting_nodes(plan: RolloutPlan, facts: Facts) -> list[str]:
     """Return the nodes that the rollout needs, and that have found a problem with the current revision."""
-    reports = collect_revision_reports(snapshot)
-    checks = {node: reports[node].check for node in _list_nodes(plan, snapshot) if node in reports}
-    return [node for node, check in checks.items() if check.revision == snapshot.revisions.current and check.problem]
+    reports = collect_revision_reports(facts)
+    checks = {node: reports[node].check for node in _list_nodes(plan, facts) if node in reports}
+    return [node for node, check in checks.items() if check.revision == facts.revisions.current and check.problem]
 
 
-def _find_missing_node(plan: RolloutPlan, snapshot: Snapshot) -> str:
+def _find_missing_node(plan: RolloutPlan, facts: Facts) -> str:
     """Return why a group could not start again for lack of a node, or an empty string.
 
     A group may serve without a node that it needs for a start, unless the rollout replaces that node.
     """
     for name in plan.interrupted:
-        layout = snapshot.revisions.get_layout(snapshot.revisions.current, name)
+        layout = facts.revisions.get_layout(facts.revisions.current, name)
         needed = layout.nodes if layout and name in (plan.target, *plan.joined) else None
-        if blocker := find_restart_blocker(name, snapshot, needed_nodes=needed):
+        if blocker := find_restart_blocker(name, facts, needed_nodes=needed):
             return blocker
     return ""
 
 
-def _find_unready_member(plan: RolloutPlan, snapshot: Snapshot) -> str:
-    statuses = (status for status in list_target_statuses(snapshot) if status.name == plan.target)
+def _find_unready_member(plan: RolloutPlan, facts: Facts) -> str:
+    statuses = (status for status in list_target_statuses(facts) if status.name == plan.target)
     ready = {status.node for status in statuses if status.progress is RolloutProgress.READY}
-    unready = sorted(set(snapshot.names.component_nodes[plan.target]) - ready - {plan.member})
+    unready = sorted(set(facts.names.component_nodes[plan.target]) - ready - {plan.member})
     return f"{plan.target} on {unready[0]} is not ready, and its members restart one at a time" if unready else ""
 
 
-def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
+def _list_nodes(plan: RolloutPlan, facts: Facts) -> list[str]:
     """Return the nodes that start processes from the current revision.
 
     For a removal, also those that replace the node.
     """
-    current = snapshot.revisions.rendered[snapshot.revisions.current]
-    fenced = snapshot.cluster.fences
+    current = facts.revisions.rendered[facts.revisions.current]
+    fenced = facts.cluster.fences
     if plan.target not in current.layouts:
         nodes = current.list_nodes(plan.target)
         successors = [node for node in nodes if node not in fenced] or nodes
@@ -218,33 +218,31 @@ def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
         if (layout := current.layouts.get(name)) is None:
             continue
         nodes = tuple(node for node in layout.nodes if not layout.is_cache or node not in fenced)
-        can_wait = _can_wait_for_nodes(name, plan, snapshot)
-        needed += (node for node in nodes if not can_wait or node in snapshot.cluster.nodes)
+        can_wait = _can_wait_for_nodes(name, plan, facts)
+        needed += (node for node in nodes if not can_wait or node in facts.cluster.nodes)
     return list(dict.fromkeys(needed))
 
 
-def _can_wait_for_nodes(name: str, plan: RolloutPlan, snapshot: Snapshot) -> bool:
+def _can_wait_for_nodes(name: str, plan: RolloutPlan, facts: Facts) -> bool:
     """Whether a group that a fence keeps from serving gets the revision for its next start.
 
     It does if it has to change with another group, or if a fenced node of it has returned.
     """
-    return any(name != plan.target or node in snapshot.cluster.nodes for node in list_fenced_members(name, snapshot))
+    return any(name != plan.target or node in facts.cluster.nodes for node in list_fenced_members(name, facts))
 
 
-def evaluate_checks(
-    plan: RolloutPlan, snapshot: Snapshot, accepted: Mapping[str, str]
-) -> tuple[list[str], list[str]]:
+def evaluate_checks(plan: RolloutPlan, facts: Facts, accepted: Mapping[str, str]) -> tuple[list[str], list[str]]:
     """Return what the nodes have found in the current revision, and the checks that have not ended yet."""
-    current = snapshot.revisions.current
-    reports = collect_revision_reports(snapshot)
+    current = facts.revisions.current
+    reports = collect_revision_reports(facts)
     problems = [
         f"{name} would read the cached blocks of {other}, because the paths of their models have the same last part"
         for name in (plan.target, *plan.joined)
-        for other, settings in find_shared_keys(name, snapshot).items()
+        for other, settings in find_shared_keys(name, facts).items()
         if "model" in settings
     ]
     unfinished = []
-    for node in _list_nodes(plan, snapshot):
+    for node in _list_nodes(plan, facts):
         check = reports[node].check
         if check.revision != current:
             if accepted.get(node) != current:
@@ -261,35 +259,35 @@ def evaluate_checks(
     return problems, unfinished
 
 
-def evaluate_earlier_steps(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+def evaluate_earlier_steps(plan: RolloutPlan, facts: Facts) -> tuple[list[str], list[str]]:
     """Return the other steps of the rollout that have failed or are missing, and those that have not ended yet."""
-    if problems := _list_early_handoff_changes(plan, snapshot):
+    if problems := _list_early_handoff_changes(plan, facts):
         return problems, []
-    if snapshot.revisions.has_tier(plan.target, Tier.ROUTER):
-        problems, awaited = _evaluate_backends(snapshot)
+    if facts.revisions.has_tier(plan.target, Tier.ROUTER):
+        problems, awaited = _evaluate_backends(facts)
         if problems or awaited or not plan.member:
             return problems, awaited
-    return _evaluate_other_nodes(plan, snapshot) if plan.member else _evaluate_services(plan, snapshot)
+    return _evaluate_other_nodes(plan, facts) if plan.member else _evaluate_services(plan, facts)
 
 
-def _list_early_handoff_changes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
+def _list_early_handoff_changes(plan: RolloutPlan, facts: Facts) -> list[str]:
     """Return the problems of a rollout that changes the handoff in the wrong order.
 
     Prefill and decode get the relay's hook before the relay connects them, and keep it for as long as it does.
     """
-    layouts = snapshot.group_layouts
-    new = snapshot.revisions.rendered[snapshot.revisions.current].router
+    layouts = facts.group_layouts
+    new = facts.revisions.rendered[facts.revisions.current].router
     if plan.target == ROUTER and new.hands_off:
-        serving = (name for name in new.groups if name in layouts and may_serve(name, snapshot))
+        serving = (name for name in new.groups if name in layouts and may_serve(name, facts))
         lacking = (name for name in serving if new.is_stage(name) and not layouts[name].hands_off)
         return [f"{name} runs without the relay's handoff; first run: yrnode rollout {name}" for name in lacking]
     losing = [name for name in plan.interrupted if layouts[name].hands_off and name in (plan.target, *plan.joined)]
-    if losing and any(status.passes_stages_on for status in list_target_statuses(snapshot)):
+    if losing and any(status.passes_stages_on for status in list_target_statuses(facts)):
         return [f"the relay still needs the handoff of {losing[0]}; first run: yrnode rollout {ROUTER}"]
     return []
 
 
-def _evaluate_services(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+def _evaluate_services(plan: RolloutPlan, facts: Facts) -> tuple[list[str], list[str]]:
     """Return the problems with the services that the groups need, and those that the rollout waits for.
 
     A serving group stops only when the services that it needs for its next start are ready.
@@ -298,41 +296,41 @@ def _evaluate_services(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str]
     awaited = list[str]()
     for name in plan.interrupted:
         takes_current = name in (plan.target, *plan.joined)
-        if broken := find_broken_service(name, snapshot, takes_current=takes_current):
+        if broken := find_broken_service(name, facts, takes_current=takes_current):
             problems.append(f"{name} cannot start without {broken}; it was not restarted (--force skips this check)")
-        awaited += describe_unready_services(name, snapshot, takes_current=takes_current)
+        awaited += describe_unready_services(name, facts, takes_current=takes_current)
     return problems, awaited
 
 
-def _evaluate_backends(snapshot: Snapshot) -> tuple[list[str], list[str]]:
+def _evaluate_backends(facts: Facts) -> tuple[list[str], list[str]]:
     """Return the problems with the router's new groups, and those that the rollout waits for.
 
     The router exchanges the groups behind it only when the new ones serve.
     """
-    old = snapshot.router_layout
-    new = snapshot.revisions.rendered[snapshot.revisions.current].router
-    serving = [name for name in snapshot.group_layouts if is_serving(name, snapshot)]
+    old = facts.router_layout
+    new = facts.revisions.rendered[facts.revisions.current].router
+    serving = [name for name in facts.group_layouts if is_serving(name, facts)]
     if not old.nodes or not old.can_serve_with(serving) or new.can_serve_with(serving):
         return [], []
     missing = [name for name in new.groups if name not in serving]
     problems = [
         f"{status.name} does not serve; the router keeps its current groups"
-        for status in list_target_statuses(snapshot)
+        for status in list_target_statuses(facts)
         if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED)
     ]
     return problems, [f"{name} to serve" for name in missing]
 
 
-def _evaluate_other_nodes(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+def _evaluate_other_nodes(plan: RolloutPlan, facts: Facts) -> tuple[list[str], list[str]]:
     """Return the problems with the target's other nodes, and those that the rollout waits for.
 
     A node changes only while no other one restarts, and while the new settings work wherever they run.
     """
-    statuses = list_target_statuses(snapshot)
+    statuses = list_target_statuses(facts)
     others = {status.node: status for status in statuses if status.name == plan.target}
     own = others.pop(plan.member)
-    problems = _list_remaining_users(own, statuses, snapshot) if own.is_removed else []
-    awaited = [node for node in _list_nodes(plan, snapshot) if node != plan.member and node not in others]
+    problems = _list_remaining_users(own, statuses, facts) if own.is_removed else []
+    awaited = [node for node in _list_nodes(plan, facts) if node != plan.member and node not in others]
     for node, other in others.items():
         if other.progress is RolloutProgress.FAILING and not other.is_pending:
             problems.append(f"it fails on {node}, so it was not changed on {plan.member} (--force skips this check)")
@@ -342,12 +340,12 @@ def _evaluate_other_nodes(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[s
     return problems, [f"{plan.target} on {node} to become ready" for node in awaited]
 
 
-def _list_remaining_users(removed: TargetStatus, statuses: list[TargetStatus], snapshot: Snapshot) -> list[str]:
+def _list_remaining_users(removed: TargetStatus, statuses: list[TargetStatus], facts: Facts) -> list[str]:
     """Return a problem for each group that may still need a removed target.
 
     A group that still runs earlier settings may use the target at its old address.
     """
-    running = snapshot.revisions.rendered.get(removed.rollout.revision)
+    running = facts.revisions.rendered.get(removed.rollout.revision)
     users = running.needed_by.get(removed.name, ()) if running else ()
     return [
         f"{group.name} may still need it; first run: yrnode {'stop' if group.is_removed else 'rollout'} {group.name}"

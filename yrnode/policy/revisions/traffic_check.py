@@ -1,6 +1,6 @@
 """Decide when a rollout has watched an updated group for long enough, and what follows from the relays' evidence.
 
-The commands call this with what their daemon reports, so it needs no snapshot.
+The commands call this with what their daemon reports, so it needs no facts.
 """
 
 from __future__ import annotations

@@ -14,10 +14,10 @@ from dataclasses import replace
 
 from yrnode.model.action import WriteRecords
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components.component import find_exemption, find_withheld_failure
 from yrnode.policy.ranks import wrong_answers
 from yrnode.policy.ranks.stuck_starts import find_stuck_trial
@@ -37,36 +37,36 @@ def record_success(state: RolloutState, ready_since: float | None, now: float) -
     return None if state.has_served else replace(state, has_served=True)
 
 
-def record_group_success(group: GroupView, ready_since: float | None, snapshot: Snapshot) -> RolloutState | None:
+def record_group_success(group: GroupView, ready_since: float | None, facts: Facts) -> RolloutState | None:
     """Return a group's next state. A revision that closes it is good once ready, so that no rollback opens it."""
     state = group.record.rollout
-    good, new = map(snapshot.revisions.rendered.get, (state.good, state.revision))
+    good, new = map(facts.revisions.rendered.get, (state.good, state.revision))
     if good and new and group.name in new.closed_targets - good.closed_targets:
         state = replace(state, good="")
-    return record_success(state, ready_since, snapshot.now)
+    return record_success(state, ready_since, facts.now)
 
 
-def awaits_joined_groups(group: GroupView, snapshot: Snapshot) -> bool:
+def awaits_joined_groups(group: GroupView, facts: Facts) -> bool:
     """Whether a group of the same rollout still starts. If that fails, this group has to roll back with it."""
     record = group.record
     if not record.rollout.may_return or record.began_at is None:
         return False
-    others = {name: stored.record for name, stored in snapshot.cluster.records.items() if name != group.name}
+    others = {name: stored.record for name, stored in facts.cluster.records.items() if name != group.name}
     joined = {name: other.rollout for name, other in others.items() if other.began_at == record.began_at}
     untried = (name for name, state in joined.items() if state.may_return and not state.has_served)
-    return any(not is_serving(name, snapshot) for name in untried)
+    return any(not is_serving(name, facts) for name in untried)
 
 
-def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> Cause | None:
+def find_group_failure(group: GroupView, update: WriteRecords | None, facts: Facts) -> Cause | None:
     """Return why the group's new revision has failed, or None.
 
     `update`: the restart or failure of the group that is due, if any.
     """
-    if found := wrong_answers.find_failed_trial(group, snapshot) or find_stuck_trial(group, snapshot):
+    if found := wrong_answers.find_failed_trial(group, facts) or find_stuck_trial(group, facts):
         return found
-    members = snapshot.list_remaining_members(group)
+    members = facts.list_remaining_members(group)
     if update is not None:
-        if failure := _get_reported_failure(group, snapshot):
+        if failure := _get_reported_failure(group, facts):
             return Cause(Reason.CHECK_FAILED, failure, component=members[0].name if members else "")
         cause = update.cause
         record = update.record
@@ -80,43 +80,41 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
         return cause if is_counted and (is_early or is_last) else None
     if group.kind is GroupKind.SERVING:
         current = (member for member in members if not group.must_stop(member))
-        return next(filter(None, (_find_failed_start(member, snapshot) for member in current)), None)
+        return next(filter(None, (_find_failed_start(member, facts) for member in current)), None)
     # A worker may still show its failure in an earlier attempt with the same revision.
     tried = (w for w in members if w.stop_cause is None or w.group_generation >= group.record.generation)
     if group.record.rollout.has_served:
         # A worker that joins a running cache may fail its first start, and a rollback would empty the cache.
         tried = (w for w in tried if w.failure_count >= MAX_FAILURES or w.state is ComponentState.FAILED)
-    return next(filter(None, (find_component_failure(worker, snapshot) for worker in tried)), None)
+    return next(filter(None, (find_component_failure(worker, facts) for worker in tried)), None)
 
 
-def _get_reported_failure(group: GroupView, snapshot: Snapshot) -> str:
-    request = snapshot.operator_requests.get(group.name)
+def _get_reported_failure(group: GroupView, facts: Facts) -> str:
+    request = facts.operator_requests.get(group.name)
     restart = request.restart if request else None
     return restart.failure if restart and restart.generation == group.record.generation else ""
 
 
-def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+def find_component_failure(component: ComponentView, facts: Facts) -> Cause | None:
     """Return why the new revision of a component that restarts alone has failed, or None."""
-    if failed := _find_failed_start(component, snapshot):
+    if failed := _find_failed_start(component, facts):
         return failed
     cause = component.stop_cause or component.cleanup_blocker
     state = component.state
-    if cause is None or state not in _AFTER_FAILURE or snapshot.revisions.is_outdated(component.spec.rollout_target):
+    if cause is None or state not in _AFTER_FAILURE or facts.revisions.is_outdated(component.spec.rollout_target):
         return None
     has_given_up = state is ComponentState.FAILED
-    if cause.reason not in COUNTED_REASONS or (find_exemption(component, snapshot) and not has_given_up):
+    if cause.reason not in COUNTED_REASONS or (find_exemption(component, facts) and not has_given_up):
         return None
     has_failed = component.ready_at is None or component.failure_count >= MAX_FAILURES or has_given_up
     return replace(cause, component=component.name) if has_failed else None
 
 
-def _find_failed_start(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+def _find_failed_start(component: ComponentView, facts: Facts) -> Cause | None:
     """Return the cause of a failed start that `restarts.only_exits` does not repeat.
 
     Its revision still rolls back.
     """
-    if component.state is not ComponentState.STARTING or snapshot.revisions.is_outdated(
-        component.spec.rollout_target
-    ):
+    if component.state is not ComponentState.STARTING or facts.revisions.is_outdated(component.spec.rollout_target):
         return None
-    return None if find_exemption(component, snapshot) else find_withheld_failure(component, snapshot)
+    return None if find_exemption(component, facts) else find_withheld_failure(component, facts)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from yrnode.model.cause import Cause
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.facts import Facts
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.routing.recent_requests import SampledRequest
 
@@ -24,7 +24,7 @@ FORGOTTEN_AFTER_S = 600.0
 class ReplicaEvidence:
     """What a finder reads."""
 
-    snapshot: Snapshot
+    facts: Facts
     requests: Sequence[SampledRequest]
     """The latest records of this node's relay, oldest first."""
     settings: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
@@ -68,19 +68,19 @@ class HeldFinding:
 
 
 def hold_findings(
-    held: Mapping[str, HeldFinding], found: Iterable[ReplicaFinding], snapshot: Snapshot
+    held: Mapping[str, HeldFinding], found: Iterable[ReplicaFinding], facts: Facts
 ) -> dict[str, HeldFinding]:
     """Return the next history, by subject. A restart of a group ends its history."""
-    now = snapshot.now
+    now = facts.now
     known = {
         subject: _end_if_due(each, now)
         for subject, each in held.items()
-        if each.generation == get_generation(each.finding.group, snapshot)
+        if each.generation == get_generation(each.finding.group, facts)
         if each.ended_at is None or now - each.ended_at < FORGOTTEN_AFTER_S
     }
     for finding in found:
         earlier = held[finding.subject] if finding.subject in known else None
-        known[finding.subject] = _renew(earlier, finding, snapshot)
+        known[finding.subject] = _renew(earlier, finding, facts)
     return known
 
 
@@ -88,8 +88,8 @@ def list_present_findings(held: Mapping[str, HeldFinding]) -> list[ReplicaFindin
     return [each.finding for each in held.values() if each.ended_at is None]
 
 
-def get_generation(group: str, snapshot: Snapshot) -> int:
-    record = get_group_record(group, snapshot)
+def get_generation(group: str, facts: Facts) -> int:
+    record = get_group_record(group, facts)
     return record.generation if record else 0
 
 
@@ -98,11 +98,11 @@ def _end_if_due(held: HeldFinding, now: float) -> HeldFinding:
     return replace(held, ended_at=now) if is_due else held
 
 
-def _renew(earlier: HeldFinding | None, finding: ReplicaFinding, snapshot: Snapshot) -> HeldFinding:
+def _renew(earlier: HeldFinding | None, finding: ReplicaFinding, facts: Facts) -> HeldFinding:
     if earlier is None:
-        return HeldFinding(finding, get_generation(finding.group, snapshot), snapshot.now)
+        return HeldFinding(finding, get_generation(finding.group, facts), facts.now)
     if earlier.ended_at is not None:
-        return HeldFinding(finding, earlier.generation, snapshot.now, min(2 * earlier.hold_s, MAX_HOLD_S))
+        return HeldFinding(finding, earlier.generation, facts.now, min(2 * earlier.hold_s, MAX_HOLD_S))
     # It keeps its first figures, because every new text would be written to etcd.
     is_same = (finding.avoided, finding.cause.message) == (earlier.finding.avoided, earlier.finding.cause.message)
     return earlier if is_same else replace(earlier, finding=finding)

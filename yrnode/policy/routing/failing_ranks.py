@@ -9,8 +9,8 @@ from functools import partial
 from itertools import chain
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Facts
 from yrnode.model.grouping import group_pairs
-from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding
@@ -63,19 +63,19 @@ def find_failing_ranks(evidence: ReplicaEvidence) -> Iterator[ReplicaFinding]:
     ]
     if not symptoms:
         return
-    snapshot = evidence.snapshot
+    facts = evidence.facts
     successes = group_pairs((each.rank, each) for each in _list_successes(evidence))
-    failures = ((symptom.description, each) for symptom in symptoms for each in _charge_ranks(symptom, snapshot))
+    failures = ((symptom.description, each) for symptom in symptoms for each in _charge_ranks(symptom, facts))
     proven: list[_Failure] = []
     for like in group_pairs(failures).values():
         # A fault of a whole group may show only a few times on each of its ranks.
         for name_subject in (str, _name_group):
-            proven += _select_proven(like, successes, name_subject, snapshot)
+            proven += _select_proven(like, successes, name_subject, facts)
     proven.sort(key=lambda each: each.ended_at)
     by_finding = group_pairs(((_name_group(each.rank), _choose_reason(each.symptom)), each) for each in proven)
     for (group, reason), own in by_finding.items():
         by_rank = group_pairs((each.rank, each) for each in own)
-        ranks = sorted(rank for rank in by_rank if _is_failing(by_rank[rank], successes.get(rank, ()), snapshot.now))
+        ranks = sorted(rank for rank in by_rank if _is_failing(by_rank[rank], successes.get(rank, ()), facts.now))
         if ranks:
             last = [each.symptom for each in own if each.rank in ranks][-1]
             message = last.kind.value.format(ranks=shorten_names(ranks))
@@ -97,21 +97,21 @@ def _list_successes(evidence: ReplicaEvidence) -> Iterator[_Success]:
             yield from (_Success(rank, partner, request) for rank, partner in _list_stages(attempt))
 
 
-def _charge_ranks(symptom: AttemptSymptom, snapshot: Snapshot) -> Iterator[_Failure]:
+def _charge_ranks(symptom: AttemptSymptom, facts: Facts) -> Iterator[_Failure]:
     """Charge the symptom to each rank of its attempt that has not restarted since.
 
     Decode reports a failed transfer for a fault of prefill too. Only the siblings show which of them it is.
     """
     attempt = symptom.attempt
     for rank, partner in _list_stages(attempt):
-        record = get_group_record(_name_group(rank), snapshot)
+        record = get_group_record(_name_group(rank), facts)
         if record is None:
             continue
         if rank == attempt.rank:
             is_current = attempt.generation == record.generation
         else:
             # A record has no generation of prefill, and a rejection by prefill names it as its rank.
-            is_later = not record.began_at or snapshot.to_monotonic(record.began_at) < symptom.request.ended_at
+            is_later = not record.began_at or facts.to_monotonic(record.began_at) < symptom.request.ended_at
             is_current = is_later and symptom.kind is not SymptomKind.REJECTS
         if is_current:
             yield _Failure(rank, "" if symptom.kind is SymptomKind.REJECTS else partner, symptom)
@@ -121,7 +121,7 @@ def _select_proven(
     failures: Sequence[_Failure],
     successes: Mapping[str, Sequence[_Success]],
     name_subject: Callable[[str], str],
-    snapshot: Snapshot,
+    facts: Facts,
 ) -> Iterator[_Failure]:
     """Yield the failures of the subjects that have far more than their siblings. Subjects are ranks or groups."""
     failed = group_pairs((name_subject(each.rank), each) for each in failures)
@@ -129,7 +129,7 @@ def _select_proven(
     for subject, own in failed.items():
         if counts[subject] < MIN_PROOF:
             continue
-        pool = snapshot.router_layout.get_pool(_name_group(own[0].rank))
+        pool = facts.router_layout.get_pool(_name_group(own[0].rank))
         is_comparable = partial(_is_comparable, pool=pool, partners={each.partner for each in own})
         served: defaultdict[str, float] = defaultdict(float)
         for success in filter(is_comparable, chain(*successes.values())):

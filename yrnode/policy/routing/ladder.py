@@ -18,9 +18,9 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckStatus, Measurements
 from yrnode.model.event import EventType
+from yrnode.model.facts import Facts
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.remedy import Ladder, Remedy, RequestRoute, Step
-from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.cluster.operator_requests import get_group_record, is_paused
 from yrnode.policy.components import routers
@@ -51,107 +51,107 @@ class Change:
     event: tuple[EventType, Cause] | None = None
 
 
-def decide_change(snapshot: Snapshot) -> Change | None:
+def decide_change(facts: Facts) -> Change | None:
     """Return the next state of the ladder, or None if it stays."""
-    ladder = snapshot.ladder
-    route = routes.find_route(snapshot)
-    if snapshot.shutting_down or _get_check(snapshot) is None:
+    ladder = facts.ladder
+    route = routes.find_route(facts)
+    if facts.shutting_down or _get_check(facts) is None:
         return None
-    result = _get_history(snapshot).last_result
-    if result.measurements.get("refused") or is_refuted(snapshot):
+    result = _get_history(facts).last_result
+    if result.measurements.get("refused") or is_refuted(facts):
         change: Change | None = Change(_end_failure(ladder))
-    elif prefill_restart := _follow_failed_start(snapshot):
+    elif prefill_restart := _follow_failed_start(facts):
         change = prefill_restart
     elif route is None or result.measurements.get("route") != route.generation:
         change = None
     elif result.status is CheckStatus.OK:
-        change = _record_success(snapshot, bool(result.measurements.get("queued")))
+        change = _record_success(facts, bool(result.measurements.get("queued")))
     elif result.status is CheckStatus.FAIL and result.measurements.get("confirmed"):
-        tested = f"{', '.join(route.answering)}: " if snapshot.router_layout.models else ""
-        failing = _record_failure(tested + result.detail, snapshot)
-        change = Change(failing) if failing != ladder else _climb(route, result.measurements, snapshot)
+        tested = f"{', '.join(route.answering)}: " if facts.router_layout.models else ""
+        failing = _record_failure(tested + result.detail, facts)
+        change = Change(failing) if failing != ladder else _climb(route, result.measurements, facts)
     else:
         change = None
     return change if change is not None and change.ladder != ladder else None
 
 
-def preview_steps(snapshot: Snapshot) -> tuple[Step, ...]:
+def preview_steps(facts: Facts) -> tuple[Step, ...]:
     """Return the step that is due, if any."""
-    change = decide_change(snapshot)
+    change = decide_change(facts)
     if change is not None and change.event is None:
         # A new detail of the failure is recorded first.
-        change = decide_change(replace(snapshot, ladder=change.ladder))
-    return change.ladder.steps[len(snapshot.ladder.steps) :] if change else ()
+        change = decide_change(replace(facts, ladder=change.ladder))
+    return change.ladder.steps[len(facts.ladder.steps) :] if change else ()
 
 
-def is_refuted(snapshot: Snapshot) -> bool:
+def is_refuted(facts: Facts) -> bool:
     """Whether clients have got answers long after the test began to fail. Ranks take a direct test for a client."""
-    history = _get_history(snapshot)
-    route = routes.find_route(snapshot)
+    history = _get_history(facts)
+    route = routes.find_route(facts)
     if route is None or not route.clients_succeed or history.last_result.measurements.get("just_narrowed"):
         return False
-    return bool(history.consecutive_failures) and snapshot.now - history.failing_since >= CLIENT_WINDOW_S
+    return bool(history.consecutive_failures) and facts.now - history.failing_since >= CLIENT_WINDOW_S
 
 
-def _record_failure(detail: str, snapshot: Snapshot) -> Ladder:
-    since = snapshot.ladder.failing_since or _get_wall_time(snapshot)
-    return replace(snapshot.ladder, failing_since=since, detail=detail)
+def _record_failure(detail: str, facts: Facts) -> Ladder:
+    since = facts.ladder.failing_since or _get_wall_time(facts)
+    return replace(facts.ladder, failing_since=since, detail=detail)
 
 
 def _end_failure(ladder: Ladder) -> Ladder:
     return replace(ladder, failing_since=0.0, detail="", steps=(), is_exhausted=False)
 
 
-def _record_success(snapshot: Snapshot, is_queued: bool) -> Change:
-    old = snapshot.ladder
-    of_others = {name: found for name, found in old.passed_with.items() if name in snapshot.router_layout.groups}
-    passed_with = of_others | _get_revisions(_find_tested_model(snapshot), snapshot)
+def _record_success(facts: Facts, is_queued: bool) -> Change:
+    old = facts.ladder
+    of_others = {name: found for name, found in old.passed_with.items() if name in facts.router_layout.groups}
+    passed_with = of_others | _get_revisions(_find_tested_model(facts), facts)
     ladder = _end_failure(old if is_queued else replace(old, passed_with=passed_with))
-    if not old.steps or old.is_exhausted or _is_pending(old.steps[-1], snapshot):
+    if not old.steps or old.is_exhausted or _is_pending(old.steps[-1], facts):
         return Change(ladder)
     cause = Cause(Reason.RECOVERED, f"requests succeed after {_describe_step(old.steps[-1])}")
     return Change(replace(ladder, helped=old.steps[-1].remedy), (EventType.REMEDY_HELPED, cause))
 
 
-def _climb(route: RequestRoute, test: Measurements, snapshot: Snapshot) -> Change | None:
+def _climb(route: RequestRoute, test: Measurements, facts: Facts) -> Change | None:
     """Choose the next remedy after the test has failed with the present processes."""
-    ladder = snapshot.ladder
-    if not test.get("narrowed") or route.clients_succeed or _must_wait(route.groups, snapshot):
+    ladder = facts.ladder
+    if not test.get("narrowed") or route.clients_succeed or _must_wait(route.groups, facts):
         return None
-    if any(_is_left_to_ranks(name, test, snapshot) for name in route.groups):
+    if any(_is_left_to_ranks(name, test, facts) for name in route.groups):
         return None
-    targets = _list_remedies(route, test, snapshot)
-    is_leader = routers.leads_remedies(snapshot)
+    targets = _list_remedies(route, test, facts)
+    is_leader = routers.leads_remedies(facts)
     allowed = {remedy: groups for remedy, groups in targets.items() if is_leader or remedy is Remedy.ROUTER}
     untried = (remedy for remedy in (ladder.helped, *allowed) if remedy in allowed and remedy not in ladder.tried)
     if remedy := next(untried, None):
-        return _take_step(remedy, targets[remedy], snapshot)
+        return _take_step(remedy, targets[remedy], facts)
     if targets != allowed:
         # The other remedies are left to another node, or to the time when its router fails too.
         return None
     exhausted = replace(ladder, is_exhausted=True)
-    return Change(exhausted, (EventType.REMEDIES_EXHAUSTED, describe_failure(replace(snapshot, ladder=exhausted))))
+    return Change(exhausted, (EventType.REMEDIES_EXHAUSTED, describe_failure(replace(facts, ladder=exhausted))))
 
 
-def _is_left_to_ranks(group: str, test: Measurements, snapshot: Snapshot) -> bool:
+def _is_left_to_ranks(group: str, test: Measurements, facts: Facts) -> bool:
     """Whether the group's own checks have found a fault, and may still be about to cure it."""
-    if not list_rank_faults(group, snapshot):
+    if not list_rank_faults(group, facts):
         return False
-    is_decode = group in snapshot.router_layout.decode
+    is_decode = group in facts.router_layout.decode
     if is_decode and not test.get("ranks_answer") and not test.get("ranks_fail"):
         # Without a handshake, its checks cannot distinguish failed transfers from long work.
         return False
     may_work_long = not is_decode and not test.get("ranks_answer")
-    return may_work_long or snapshot.now - _get_history(snapshot).failing_since < RANK_RULES_S
+    return may_work_long or facts.now - _get_history(facts).failing_since < RANK_RULES_S
 
 
-def _list_remedies(route: RequestRoute, test: Measurements, snapshot: Snapshot) -> dict[Remedy, tuple[str, ...]]:
+def _list_remedies(route: RequestRoute, test: Measurements, facts: Facts) -> dict[Remedy, tuple[str, ...]]:
     """Return the remedies that the direct test has not ruled out, cheapest first, each with its groups."""
     remedies: dict[Remedy, tuple[str, ...]] = {} if test.get("ranks_fail") else {Remedy.ROUTER: ()}
     if test.get("ranks_answer"):
         return remedies
-    decode = tuple(name for name in route.answering if name in snapshot.router_layout.decode)
-    layouts = snapshot.group_layouts
+    decode = tuple(name for name in route.answering if name in facts.router_layout.decode)
+    layouts = facts.group_layouts
     coupled = (other for name in decode for other in layouts[name].coupled_groups)
     if decode and not set(route.groups) <= {*decode, *coupled}:
         remedies[Remedy.DECODE] = decode
@@ -161,101 +161,101 @@ def _list_remedies(route: RequestRoute, test: Measurements, snapshot: Snapshot) 
     return remedies
 
 
-def _follow_failed_start(snapshot: Snapshot) -> Change | None:
+def _follow_failed_start(facts: Facts) -> Change | None:
     """Restart prefill if a new decode group fails its start at the KV transfer. Its model is not tested then."""
-    layout = snapshot.router_layout
-    routed = [route.groups[0] for route in routes.list_routes(snapshot) if route.groups]
+    layout = facts.router_layout
+    routed = [route.groups[0] for route in routes.list_routes(facts) if route.groups]
     serving = {name for group in routed for name in layout.get_model(group)}
     for decode in (name for name in layout.decode if name not in serving):
-        if detail := _find_failed_transfer(decode, snapshot):
-            ready = tuple(name for name in layout.list_prefill_groups(decode) if routes.is_ready(name, snapshot))
-            is_well = ready and not any(list_rank_faults(name, snapshot) for name in ready)
-            if Remedy.GROUPS in snapshot.ladder.tried or not is_well:
+        if detail := _find_failed_transfer(decode, facts):
+            ready = tuple(name for name in layout.list_prefill_groups(decode) if routes.is_ready(name, facts))
+            is_well = ready and not any(list_rank_faults(name, facts) for name in ready)
+            if Remedy.GROUPS in facts.ladder.tried or not is_well:
                 return None
-            if _must_wait((*ready, decode), snapshot) or not routers.leads_remedies(snapshot):
+            if _must_wait((*ready, decode), facts) or not routers.leads_remedies(facts):
                 return None
-            return _take_step(Remedy.GROUPS, ready, replace(snapshot, ladder=_record_failure(detail, snapshot)))
+            return _take_step(Remedy.GROUPS, ready, replace(facts, ladder=_record_failure(detail, facts)))
     return None
 
 
-def _find_failed_transfer(decode: str, snapshot: Snapshot) -> str:
+def _find_failed_transfer(decode: str, facts: Facts) -> str:
     """Return the detail of the group's last start if that has failed at the KV transfer, or an empty string."""
-    record = get_group_record(decode, snapshot)
+    record = get_group_record(decode, facts)
     if record is None or record.cause.reason not in _START_FAILURES or TRANSFER_DETAIL not in record.cause.detail:
         return ""
     # The cause also stays in the record after a return to the good revision, and after a start that has worked.
-    is_over = not record.failures or record.recovery.count or routes.is_ready(decode, snapshot)
+    is_over = not record.failures or record.recovery.count or routes.is_ready(decode, facts)
     return "" if is_over else record.cause.detail
 
 
-def _take_step(remedy: Remedy, groups: tuple[str, ...], snapshot: Snapshot) -> Change:
-    ladder = snapshot.ladder
+def _take_step(remedy: Remedy, groups: tuple[str, ...], facts: Facts) -> Change:
+    ladder = facts.ladder
     is_router = remedy is Remedy.ROUTER
-    instance = snapshot.components[ROUTER].instance if is_router else ""
-    step = Step(remedy, Cause(Reason.SERVICE_FAILED, ""), routes.get_generations(groups, snapshot), instance)
+    instance = facts.components[ROUTER].instance if is_router else ""
+    step = Step(remedy, Cause(Reason.SERVICE_FAILED, ""), routes.get_generations(groups, facts), instance)
     text = f"step {len(ladder.steps) + 1} is {_describe_step(step)}"
     cause = Cause(Reason.SERVICE_FAILED, f"{FAILURE}; {text}", ladder.detail)
     own = replace(cause, message=f"is suspected, because {FAILURE}; {text}", component=ROUTER)
     steps = (*ladder.steps, replace(step, cause=own if is_router else cause))
-    began_at = ladder.began_at if ladder.steps else _get_wall_time(snapshot)
+    began_at = ladder.began_at if ladder.steps else _get_wall_time(facts)
     return Change(replace(ladder, steps=steps, began_at=began_at), (EventType.REMEDY_STARTED, cause))
 
 
-def _must_wait(groups: tuple[str, ...], snapshot: Snapshot) -> bool:
+def _must_wait(groups: tuple[str, ...], facts: Facts) -> bool:
     """Whether no step may be taken now, because it could not be carried out, or the last one is not complete."""
-    model = snapshot.router_layout.get_model(groups[0])
-    if _find_obstacle(model, snapshot) or not snapshot.cluster_synced or not snapshot.records_restored:
+    model = facts.router_layout.get_model(groups[0])
+    if _find_obstacle(model, facts) or not facts.cluster_synced or not facts.records_restored:
         return True
-    if snapshot.write_rejection is not None:
+    if facts.write_rejection is not None:
         return True
-    if any(not snapshot.group_layouts[name].node_set.isdisjoint(snapshot.absent_nodes) for name in groups):
+    if any(not facts.group_layouts[name].node_set.isdisjoint(facts.absent_nodes) for name in groups):
         return True
-    steps = snapshot.ladder.steps
+    steps = facts.ladder.steps
     if steps and steps[-1].remedy is Remedy.CACHE:
-        return not routes.has_restarted_cache(snapshot)
-    return bool(steps) and _is_pending(steps[-1], snapshot)
+        return not routes.has_restarted_cache(facts)
+    return bool(steps) and _is_pending(steps[-1], facts)
 
 
-def _is_pending(step: Step, snapshot: Snapshot) -> bool:
+def _is_pending(step: Step, facts: Facts) -> bool:
     if step.instance:
-        return step.instance == snapshot.components[ROUTER].instance
-    present = routes.get_generations(step.generations, snapshot)
+        return step.instance == facts.components[ROUTER].instance
+    present = routes.get_generations(step.generations, facts)
     return any(present.get(name) == generation for name, generation in step.generations.items())
 
 
-def _find_obstacle(model: tuple[str, ...], snapshot: Snapshot) -> str:
+def _find_obstacle(model: tuple[str, ...], facts: Facts) -> str:
     """Return why no remedy is tried for these groups unless an operator acts, or an empty string."""
-    ladder = snapshot.ladder
-    check = _get_check(snapshot)
-    targets = (ROUTER, *snapshot.router_layout.groups, CACHE_GROUP)
+    ladder = facts.ladder
+    check = _get_check(facts)
+    targets = (ROUTER, *facts.router_layout.groups, CACHE_GROUP)
     if ladder.is_exhausted:
         return "no remedy has helped"
     if check is None or not check.triggers_restart:
         return "router.completion only observes"
-    if snapshot.settings.only_exits:
+    if facts.settings.only_exits:
         return "restarts.only_exits is on"
-    if any(is_paused(name, snapshot) for name in targets):
+    if any(is_paused(name, facts) for name in targets):
         return "healing is paused"
-    if _is_cut_off_from_ranks(snapshot):
+    if _is_cut_off_from_ranks(facts):
         return "the router cannot connect to the ranks"
-    if not _get_revisions(model, snapshot).items() <= ladder.passed_with.items():
+    if not _get_revisions(model, facts).items() <= ladder.passed_with.items():
         return "the test has never passed with this revision"
     # The clock may have been set back.
-    is_recent = ladder.began_at and abs(_get_wall_time(snapshot) - ladder.began_at) < MIN_INTERVAL_S
+    is_recent = ladder.began_at and abs(_get_wall_time(facts) - ladder.began_at) < MIN_INTERVAL_S
     return "remedies were tried less than an hour ago" if is_recent and not ladder.steps else ""
 
 
-def _is_cut_off_from_ranks(snapshot: Snapshot) -> bool:
+def _is_cut_off_from_ranks(facts: Facts) -> bool:
     """Whether ready replicas fail this node's probes, and leave none to answer. No restart opens their ports."""
-    failed = {f.group for f in snapshot.replica_failures if f.is_api_port and f.node not in snapshot.absent_nodes}
-    route = routes.find_route(snapshot) if failed and snapshot.cluster_synced else None
-    return route is not None and not snapshot.router_layout.can_answer_with(set(route.groups) - failed)
+    failed = {f.group for f in facts.replica_failures if f.is_api_port and f.node not in facts.absent_nodes}
+    route = routes.find_route(facts) if failed and facts.cluster_synced else None
+    return route is not None and not facts.router_layout.can_answer_with(set(route.groups) - failed)
 
 
-def describe_failure(snapshot: Snapshot) -> Cause:
+def describe_failure(facts: Facts) -> Cause:
     """Return the present failure, with the step, or with why there is no further one."""
-    ladder = snapshot.ladder
-    obstacle = _find_obstacle(_find_tested_model(snapshot), snapshot)
+    ladder = facts.ladder
+    obstacle = _find_obstacle(_find_tested_model(facts), facts)
     steps = [_describe_step(step) for step in ladder.steps]
     state = obstacle or (f"step {len(steps)} is {steps.pop()}" if steps else "no remedy is due yet")
     tried = f" (tried: {', '.join(steps)})" if steps else ""
@@ -266,29 +266,29 @@ def _describe_step(step: Step) -> str:
     return f"a restart of {' and '.join(step.generations) or ROUTER}"
 
 
-def _find_tested_model(snapshot: Snapshot) -> tuple[str, ...]:
+def _find_tested_model(facts: Facts) -> tuple[str, ...]:
     """Return the groups of the model that the ladder is about, or all if there is none."""
-    layout = snapshot.router_layout
-    route = routes.find_route(snapshot)
+    layout = facts.router_layout
+    route = routes.find_route(facts)
     if route and route.groups:
         return layout.get_model(route.groups[0])
-    return routes.find_remedied_model(snapshot) or layout.groups
+    return routes.find_remedied_model(facts) or layout.groups
 
 
-def _get_revisions(model: tuple[str, ...], snapshot: Snapshot) -> dict[str, str]:
-    records = {name: get_group_record(name, snapshot) for name in model}
+def _get_revisions(model: tuple[str, ...], facts: Facts) -> dict[str, str]:
+    records = {name: get_group_record(name, facts) for name in model}
     groups = {name: record.rollout.revision for name, record in records.items() if record}
-    return {ROUTER: snapshot.revisions.installed.get(ROUTER, ""), **groups}
+    return {ROUTER: facts.revisions.installed.get(ROUTER, ""), **groups}
 
 
-def _get_check(snapshot: Snapshot) -> CheckSpec | None:
-    checks = snapshot.components[ROUTER].spec.checks if ROUTER in snapshot.components else ()
+def _get_check(facts: Facts) -> CheckSpec | None:
+    checks = facts.components[ROUTER].spec.checks if ROUTER in facts.components else ()
     return next((check for check in checks if check.name == COMPLETION_CHECK), None)
 
 
-def _get_history(snapshot: Snapshot) -> CheckHistory:
-    return snapshot.components[ROUTER].checks[COMPLETION_CHECK]
+def _get_history(facts: Facts) -> CheckHistory:
+    return facts.components[ROUTER].checks[COMPLETION_CHECK]
 
 
-def _get_wall_time(snapshot: Snapshot) -> float:
-    return snapshot.to_node_time(snapshot.now).wall
+def _get_wall_time(facts: Facts) -> float:
+    return facts.to_node_time(facts.now).wall

@@ -74,7 +74,7 @@ class PoorResponseFinder:
     _read_at: float = -math.inf
 
     def __call__(self, evidence: ReplicaEvidence) -> list[ReplicaFinding]:
-        now = evidence.snapshot.now
+        now = evidence.facts.now
         self._keep_requests(evidence.requests, now)
         subjects = list(_list_subjects(evidence)) if self._requests else []
         self._verdicts = {subject.name: self._renew_verdict(subject, evidence) for subject in subjects}
@@ -98,11 +98,11 @@ class PoorResponseFinder:
                 del self._requests[rank]
 
     def _renew_verdict(self, subject: _Subject, evidence: ReplicaEvidence) -> _Verdict:
-        generation = get_generation(subject.group, evidence.snapshot)
+        generation = get_generation(subject.group, evidence.facts)
         verdict = self._verdicts.get(subject.name) or _Verdict(subject.group, generation)
         if verdict.generation == generation:
             return verdict
-        return _Verdict(subject.group, generation, since=evidence.snapshot.now)
+        return _Verdict(subject.group, generation, since=evidence.facts.now)
 
     def _is_due(self, subject: _Subject, now: float) -> bool:
         verdict = self._verdicts[subject.name]
@@ -205,7 +205,7 @@ def _list_ranks(record: RequestRecord) -> list[str]:
 
 def _list_subjects(evidence: ReplicaEvidence) -> Iterator[_Subject]:
     settings = evidence.speed_settings
-    for pool in evidence.snapshot.router_layout.pools:
+    for pool in evidence.facts.router_layout.pools:
         groups = {name: settings[name] for name in pool if name in settings}
         texts = {name: tuple(sorted(ranks.values())) for name, ranks in groups.items()}
         yield from _list_replicas({name: list(ranks) for name, ranks in groups.items()}, texts)

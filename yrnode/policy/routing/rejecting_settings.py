@@ -26,8 +26,8 @@ def list_current_rejections(evidence: ReplicaEvidence) -> list[Rejection]:
 
     def is_current(rejection: Rejection) -> bool:
         rejected, accepted = rejection.rejected, rejection.accepted
-        other = get_group_record(accepted.group, evidence.snapshot)
-        is_running = rejected.generation == get_generation(rejected.group, evidence.snapshot)
+        other = get_group_record(accepted.group, evidence.facts)
+        is_running = rejected.generation == get_generation(rejected.group, evidence.facts)
         return is_running and other is not None and other.rollout.revision == accepted.revision
 
     return [each for each in list_rejections(evidence.requests) if not each.is_server_error and is_current(each)]

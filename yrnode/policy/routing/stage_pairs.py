@@ -9,30 +9,30 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from yrnode.model.derived import derive_once
+from yrnode.model.facts import Facts
 from yrnode.model.layout import GroupLayout
-from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 
 
 @derive_once
-def pair_stages(snapshot: Snapshot) -> dict[str, list[str]]:
+def pair_stages(facts: Facts) -> dict[str, list[str]]:
     """Return the prefill groups of each decode group. It is empty unless the relay connects them."""
-    router = snapshot.router_layout
+    router = facts.router_layout
     pairs = {}
     for decode in router.decode if router.is_relay else ():
-        pairs[decode] = [name for name in router.list_prefill_groups(decode) if may_pair(name, decode, snapshot)]
+        pairs[decode] = [name for name in router.list_prefill_groups(decode) if may_pair(name, decode, facts)]
     return pairs
 
 
-def list_unpaired_groups(snapshot: Snapshot) -> list[str]:
+def list_unpaired_groups(facts: Facts) -> list[str]:
     """Return the decode groups that can get no request before a rollout."""
-    return [decode for decode, prefill in pair_stages(snapshot).items() if not prefill]
+    return [decode for decode, prefill in pair_stages(facts).items() if not prefill]
 
 
-def may_pair(one: str, other: str, snapshot: Snapshot) -> bool:
+def may_pair(one: str, other: str, facts: Facts) -> bool:
     """Whether the relay may connect these groups of different roles, with the revisions that they run."""
-    revisions = snapshot.revisions
-    running = {name: _get_running_revision(name, snapshot) for name in (one, other)}
+    revisions = facts.revisions
+    running = {name: _get_running_revision(name, facts) for name in (one, other)}
     if not all(running.values()):
         # A new daemon without etcd knows only its own groups, and must not end a service that works.
         running = dict.fromkeys(running, revisions.router_revision or revisions.current)
@@ -45,8 +45,8 @@ def may_pair(one: str, other: str, snapshot: Snapshot) -> bool:
     return any(_declares_pair(layouts, {one: first, other: second}) for layouts in files)
 
 
-def _get_running_revision(name: str, snapshot: Snapshot) -> str:
-    record = get_group_record(name, snapshot)
+def _get_running_revision(name: str, facts: Facts) -> str:
+    record = get_group_record(name, facts)
     return record.rollout.revision if record else ""
 
 

@@ -12,8 +12,8 @@ import math
 from dataclasses import dataclass
 
 from yrnode.model.action import WriteReplacements
+from yrnode.model.facts import Connection, Facts, NodeAbsence
 from yrnode.model.replacement import REPLACEMENTS
-from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot
 from yrnode.policy.cluster import images, operator_requests, protocol, writes
 from yrnode.policy.components.routers import find_node_stop
 from yrnode.policy.spares import conditions
@@ -36,115 +36,115 @@ class PlannedReplacement:
     obstacle: str
 
 
-def decide_action(snapshot: Snapshot) -> WriteReplacements | None:
+def decide_action(facts: Facts) -> WriteReplacements | None:
     """Write back the replacements that etcd has lost, or replace a node."""
-    revisions = snapshot.revisions
-    cluster = snapshot.cluster
-    if not snapshot.cluster_synced or REPLACEMENTS in snapshot.pending_writes:
+    revisions = facts.revisions
+    cluster = facts.cluster
+    if not facts.cluster_synced or REPLACEMENTS in facts.pending_writes:
         return None
-    if revisions.replacements.count > cluster.replacements.count and not protocol.describe_mismatch(snapshot):
+    if revisions.replacements.count > cluster.replacements.count and not protocol.describe_mismatch(facts):
         return WriteReplacements(REPLACEMENTS, revisions.replacements, (writes.require_replacements(cluster),))
     is_checked = revisions.check.revision == revisions.current
-    if snapshot.node_name not in revisions.spares.machines or not is_checked or snapshot.shutting_down:
+    if facts.node_name not in revisions.spares.machines or not is_checked or facts.shutting_down:
         return None
-    for plan in plan_replacements(snapshot):
-        if plan.new == snapshot.node_name and not plan.obstacle and snapshot.now >= plan.due_at:
-            return conditions.write_replacement(plan.old, plan.new, "", snapshot)
+    for plan in plan_replacements(facts):
+        if plan.new == facts.node_name and not plan.obstacle and facts.now >= plan.due_at:
+            return conditions.write_replacement(plan.old, plan.new, "", facts)
     return None
 
 
-def plan_replacements(snapshot: Snapshot) -> list[PlannedReplacement]:
+def plan_replacements(facts: Facts) -> list[PlannedReplacement]:
     """Return one for each absent node with roles, the earliest first. There are none without spares."""
-    spares = snapshot.revisions.spares
-    if not spares.machines or not snapshot.absent_nodes:
+    spares = facts.revisions.spares
+    if not spares.machines or not facts.absent_nodes:
         return []
-    absent = [node for node in list_active_nodes(snapshot) if node in snapshot.absent_nodes]
+    absent = [node for node in list_active_nodes(facts) if node in facts.absent_nodes]
     if not absent:
         return []
-    available = [spare for spare in spares.machines if not find_unavailability(spare, snapshot)]
-    general = _find_general_obstacle(absent, available, snapshot)
+    available = [spare for spare in spares.machines if not find_unavailability(spare, facts)]
+    general = _find_general_obstacle(absent, available, facts)
     plans = []
     for old in absent:
-        new = next((spare for spare in available if not find_image_conflict(spare, old, snapshot)), "")
-        conflict = find_image_conflict(available[0], old, snapshot) if available and not new else ""
-        obstacle = _find_own_obstacle(old, snapshot) or general or conflict
-        plans.append(PlannedReplacement(old, new, _get_due_time(old, snapshot), obstacle))
+        new = next((spare for spare in available if not find_image_conflict(spare, old, facts)), "")
+        conflict = find_image_conflict(available[0], old, facts) if available and not new else ""
+        obstacle = _find_own_obstacle(old, facts) or general or conflict
+        plans.append(PlannedReplacement(old, new, _get_due_time(old, facts), obstacle))
     return sorted(plans, key=lambda plan: plan.due_at)
 
 
-def can_replace_now(plan: PlannedReplacement, snapshot: Snapshot) -> bool:
+def can_replace_now(plan: PlannedReplacement, facts: Facts) -> bool:
     """Whether `yrnode replace` would be accepted, and a probe has shown that it is needed."""
-    obstacle = conditions.find_cluster_obstacle(snapshot) or conditions.find_node_obstacle(plan.old, snapshot)
-    is_down = snapshot.absent_nodes[plan.old].connection in (Connection.NO_ANSWER, Connection.REFUSED)
+    obstacle = conditions.find_cluster_obstacle(facts) or conditions.find_node_obstacle(plan.old, facts)
+    is_down = facts.absent_nodes[plan.old].connection in (Connection.NO_ANSWER, Connection.REFUSED)
     return bool(plan.new) and not obstacle and is_down
 
 
-def list_active_nodes(snapshot: Snapshot) -> list[str]:
+def list_active_nodes(facts: Facts) -> list[str]:
     """Return the nodes that have roles in the current revision, or still have ranks."""
-    spares = snapshot.revisions.spares.machines
-    return [node for node in snapshot.cluster_nodes if node not in spares or conditions.list_groups(node, snapshot)]
+    spares = facts.revisions.spares.machines
+    return [node for node in facts.cluster_nodes if node not in spares or conditions.list_groups(node, facts)]
 
 
-def find_unavailability(spare: str, snapshot: Snapshot, *, ignores_check: bool = False) -> str:
+def find_unavailability(spare: str, facts: Facts, *, ignores_check: bool = False) -> str:
     """Return why the spare is not used by itself, or an empty string."""
-    obstacle = conditions.find_spare_obstacle(spare, snapshot, ignores_check=ignores_check)
-    return obstacle or (STOPPED_SPARE if find_node_stop(spare, snapshot) else "")
+    obstacle = conditions.find_spare_obstacle(spare, facts, ignores_check=ignores_check)
+    return obstacle or (STOPPED_SPARE if find_node_stop(spare, facts) else "")
 
 
-def find_image_conflict(spare: str, old: str, snapshot: Snapshot) -> str:
+def find_image_conflict(spare: str, old: str, facts: Facts) -> str:
     """Return why the groups of `old` would not start with this available spare, or an empty string."""
-    report = snapshot.cluster.nodes[spare].health.revisions
-    for group in conditions.list_groups(old, snapshot):
-        if node := next(images.list_conflicts(report, old, group, snapshot), ""):
+    report = facts.cluster.nodes[spare].health.revisions
+    for group in conditions.list_groups(old, facts):
+        if node := next(images.list_conflicts(report, old, group, facts), ""):
             return f"{spare} has a different image than {node}; run yrnode deploy"
     return ""
 
 
-def _find_general_obstacle(absent: list[str], available: list[str], snapshot: Snapshot) -> str:
-    lost = [node for node in absent if not _find_planned_work(node, snapshot)]
-    if not snapshot.revisions.spares.is_automatic:
+def _find_general_obstacle(absent: list[str], available: list[str], facts: Facts) -> str:
+    lost = [node for node in absent if not _find_planned_work(node, facts)]
+    if not facts.revisions.spares.is_automatic:
         return "spares.automatic is false"
-    if len(lost) > max(1, MAX_LOST_SHARE * len(list_active_nodes(snapshot))):
+    if len(lost) > max(1, MAX_LOST_SHARE * len(list_active_nodes(facts))):
         return f"{len(lost)} nodes are lost at the same time"
-    return conditions.find_cluster_obstacle(snapshot) or ("" if available else "no spare is available")
+    return conditions.find_cluster_obstacle(facts) or ("" if available else "no spare is available")
 
 
-def _find_planned_work(node: str, snapshot: Snapshot) -> str:
-    groups = conditions.list_groups(node, snapshot)
-    if node in snapshot.deploy_stops:
+def _find_planned_work(node: str, facts: Facts) -> str:
+    groups = conditions.list_groups(node, facts)
+    if node in facts.deploy_stops:
         # The deployment has also caused the shutdown of its old container.
-        if not operator_requests.is_abandoned(node, snapshot):
+        if not operator_requests.is_abandoned(node, facts):
             return "yrnode deploy is replacing its container"
-    elif find_node_stop(node, snapshot):
+    elif find_node_stop(node, facts):
         return "it was drained or stopped by an operator"
-    elif node in snapshot.cluster.shutdowns:
+    elif node in facts.cluster.shutdowns:
         return "it was shut down gracefully"
-    if groups and all(operator_requests.is_stopped(name, snapshot) for name in groups):
+    if groups and all(operator_requests.is_stopped(name, facts) for name in groups):
         return f"{groups[0]} is stopped"
     return ""
 
 
-def _find_own_obstacle(old: str, snapshot: Snapshot) -> str:
-    connection = snapshot.absent_nodes[old].connection
-    if obstacle := _find_planned_work(old, snapshot) or conditions.find_node_obstacle(old, snapshot):
+def _find_own_obstacle(old: str, facts: Facts) -> str:
+    connection = facts.absent_nodes[old].connection
+    if obstacle := _find_planned_work(old, facts) or conditions.find_node_obstacle(old, facts):
         return obstacle
     if connection is Connection.ACCEPTED:
         return "its components still accept connections"
     if connection is Connection.UNKNOWN:
         return "its ports have not been probed yet"
-    for name in conditions.list_groups(old, snapshot):
-        record = operator_requests.get_group_record(name, snapshot)
+    for name in conditions.list_groups(old, facts):
+        record = operator_requests.get_group_record(name, facts)
         if record is not None and old in record.recovery.vacated_nodes:
             return f"{name} serves without it, and would have to restart"
     return ""
 
 
-def _get_due_time(old: str, snapshot: Snapshot) -> float:
-    revisions = snapshot.revisions
-    wait_s = max(revisions.spares.after_s, snapshot.settings.network_timeout_s)
+def _get_due_time(old: str, facts: Facts) -> float:
+    revisions = facts.revisions
+    wait_s = max(revisions.spares.after_s, facts.settings.network_timeout_s)
     automatic = [step for step in revisions.replacements.history if not step.requested_by]
-    last_at = snapshot.to_monotonic(automatic[-1].at) if automatic else -math.inf
-    return max(_get_loss_time(snapshot.absent_nodes[old]) + wait_s, last_at + revisions.spares.period_s)
+    last_at = facts.to_monotonic(automatic[-1].at) if automatic else -math.inf
+    return max(_get_loss_time(facts.absent_nodes[old]) + wait_s, last_at + revisions.spares.period_s)
 
 
 def _get_loss_time(absence: NodeAbsence) -> float:

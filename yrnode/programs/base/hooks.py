@@ -12,8 +12,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.model.cache_keys import CacheKeys
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterState
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.memory import MemoryStatus
-from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.instance import Instance
 from yrnode.process.instance_output import read_instance_output

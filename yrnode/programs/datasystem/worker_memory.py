@@ -11,8 +11,8 @@ import os
 from collections import defaultdict
 from collections.abc import Iterator
 
+from yrnode.model.facts import ComponentView
 from yrnode.model.memory import MemoryRequirement, RetainedMemory
-from yrnode.model.snapshot import ComponentView
 from yrnode.policy.ranks.read_ahead import compute_budget
 from yrnode.process import process_table
 from yrnode.process.cleanup import inventory

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.snapshot import ComponentView
+from yrnode.model.facts import ComponentView
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice
