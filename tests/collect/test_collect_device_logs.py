@@ -8,7 +8,7 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context
 from tests.programs.preflight.test_ascend_versions import tool
 from yrnode.collect.sources import MAX_CANN_LOGS, CollectedNode, list_sources
-from yrnode.node.incidents.system_details import read_kernel_faults
+from yrnode.node.reporting.system_details import read_kernel_faults
 
 
 def list_node_sources(directory, env=""):

@@ -22,8 +22,8 @@ from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.incident import NodeHealth
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.routing import RouterStatus
-from yrnode.node.detectors import run_detectors
 from yrnode.node.operator.operator_requests import describe_impact
+from yrnode.node.reporting.detectors import run_detectors
 from yrnode.policy.operator.impact import compute_impact
 from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.published_health import build_health

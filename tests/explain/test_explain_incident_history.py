@@ -17,7 +17,7 @@ from yrnode.model.event import Event, EventType
 from yrnode.model.incident import ComponentIncident, IncidentSummary
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.incidents.incident_tracker import IncidentTracker
+from yrnode.node.reporting.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 

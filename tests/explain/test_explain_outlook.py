@@ -29,12 +29,12 @@ from yrnode.explain.incidents.advice import ADVICE
 from yrnode.explain.incidents.problems import list_problems
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import Fence, OperatorRequest
+from yrnode.model.escalation import Ladder
 from yrnode.model.facts import Connection, StartTimes, WriteRejection
 from yrnode.model.group import GroupState
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
-from yrnode.model.remedy import Ladder
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.node_checks import record_node_check

@@ -23,7 +23,7 @@ from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.limits import DAY_S
 from yrnode.model.repetition import NeighbourKind, PatternKind
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.incidents.incident_tracker import IncidentTracker
+from yrnode.node.reporting.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 

@@ -15,7 +15,7 @@ from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.check_result import not_tested, ok
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.spec import CheckSpec
-from yrnode.node.incidents import feature_watch
+from yrnode.node.ranks import feature_watch
 from yrnode.programs.vllm.client.verification import RankReport, VerificationReport
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
 

@@ -12,7 +12,7 @@ from tests.policy.replica_snapshots import add_replica
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.uneven_replicas import find_uneven_replicas
 from yrnode.model.traffic import MAX_GAP_S, Flow, NodeTraffic, Traffic
-from yrnode.node import traffic_watch
+from yrnode.node.reporting import traffic_watch
 from yrnode.node.state import NodeState
 
 UNEQUAL = add_replica(cluster())

@@ -17,8 +17,8 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot, map_slots
 from yrnode.model.protection import Protection
-from yrnode.node.incidents import rank_protections
-from yrnode.node.incidents.feature_watch import FeatureWatch
+from yrnode.node.ranks import rank_protections
+from yrnode.node.ranks.feature_watch import FeatureWatch
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 from yrnode.programs.vllm.spec.plugins import choose_plugin_variables
 from yrnode.programs.vllm.spec.resumption import get_package_dir

@@ -21,12 +21,12 @@ from yrnode.model.layout import ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Backend, BackendStatus, Desired, Role, RouterStatus
 from yrnode.node.decisions import decide_actions
-from yrnode.node.incidents.incident_tracker import IncidentTracker
+from yrnode.node.reporting.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
 from yrnode.policy.ranks.collapses import update_collapses
-from yrnode.policy.routing import backends, ladder
+from yrnode.policy.routing import backends, escalation
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.telemetry.events import EventLog
 
@@ -119,7 +119,7 @@ def create_reconcile(state: NodeState) -> Callable[[], object]:
             decide_actions(snapshot),
             get_next_deadline(snapshot),
             update_collapses(snapshot),
-            ladder.decide_change(snapshot),
+            escalation.decide_change(snapshot),
             backends.select_relay_backends(ranks, desired, snapshot),
             build_health(state.create_snapshot(NOW)),
             observe_serving(build_overview(later := state.create_snapshot(NOW)), later),

@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import cluster_file
 
-pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.incidents.host_watch.SHORT_PERIOD_S": 3.0})]
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.runner.host_watch.SHORT_PERIOD_S": 3.0})]
 
 
 def list_closed_incidents(nodes: RunningCluster) -> list[Any]:

@@ -18,7 +18,7 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import read_file
 from tests.support.waiting import scale
 
-WINDOWS = {f"yrnode.node.incidents.resource_monitor.{name}": 1.0 for name in ("MIN_PERIOD_S", "MAX_PERIOD_S")}
+WINDOWS = {f"yrnode.node.reporting.resource_monitor.{name}": 1.0 for name in ("MIN_PERIOD_S", "MAX_PERIOD_S")}
 pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 RANK = "rank/serve/1"
 

@@ -11,7 +11,7 @@ from tests.support.request_records import create_stream
 from yrnode.cli.request_search import RequestQuery, search_log
 from yrnode.explain.status.logged_traffic import HISTORY_S
 from yrnode.model.traffic import FAILED_REQUESTS, STEP_S, WINDOW_S, NodeTraffic
-from yrnode.node.routing.access_log_watch import INCOMPLETE, NOT_READ, AccessLogFollower, AccessLogWatch
+from yrnode.node.reporting.access_log_watch import INCOMPLETE, NOT_READ, AccessLogFollower, AccessLogWatch
 from yrnode.relay.protocol.access_log import FILE, append_lines
 from yrnode.relay.protocol.request_record import LOST, REFUSED, REJECTED
 

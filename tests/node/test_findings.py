@@ -11,7 +11,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.spec import CheckSpec
-from yrnode.node.detectors import detect_drops_and_failures
+from yrnode.node.reporting.detectors import detect_drops_and_failures
 from yrnode.node.runner.prober import count_brief_failures
 from yrnode.policy.components.health import add_result
 from yrnode.policy.published_health import limit_problems

@@ -10,7 +10,7 @@ from tests.support.cluster_file import address, cluster_file, free_everywhere
 from tests.support.npu_tables import format_npu_table
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
-pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.incidents.host_watch.SHORT_PERIOD_S": 1.0})]
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.runner.host_watch.SHORT_PERIOD_S": 1.0})]
 
 
 def test_a_critical_npu_of_another_node_is_shown_and_restarts_nothing(tmp_path):

@@ -16,7 +16,7 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import check
 from tests.support.revisions import read_file
 
-WINDOWS = {"yrnode.node.incidents.host_watch.PERIOD_S": 3, "yrnode.util.failure_counts.LASTING_S": 3}
+WINDOWS = {"yrnode.node.runner.host_watch.PERIOD_S": 3, "yrnode.util.failure_counts.LASTING_S": 3}
 pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 KEY = "sk-do-not-show-0123456789"
 HIDDEN = "sk-nobody-was-told-9876543"

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster_file import node_file
 from tests.support.node import BIN, RunningNode, yrnode
-from yrnode.node.ranks.start_tracker import RANK_STARTS_FILE, StartsByRank
+from yrnode.node.reporting.start_tracker import RANK_STARTS_FILE, StartsByRank
 from yrnode.process.instance_output import OutputReader, format_header
 from yrnode.store.saved_file import SavedFile
 

@@ -13,13 +13,13 @@ from yrnode.explain.incidents import group_incident, node_health, open_incidents
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus
 from yrnode.model.cluster import ClusterState, NodeRegistration, OperatorRequest
+from yrnode.model.escalation import Ladder, LadderReport, Remedy, Step
 from yrnode.model.event import EventType
 from yrnode.model.facts import NodeAbsence
 from yrnode.model.group import GroupOperation, GroupState, Phase, PhaseReport
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RolloutState
 from yrnode.model.routing import RouterStatus
@@ -27,7 +27,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.components import component
 from yrnode.policy.group import decision
-from yrnode.policy.routing.ladder import MIN_INTERVAL_S, decide_change
+from yrnode.policy.routing.escalation import MIN_INTERVAL_S, decide_change
 from yrnode.policy.routing.route import find_route
 from yrnode.store import codec
 

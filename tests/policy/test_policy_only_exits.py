@@ -11,7 +11,7 @@ from tests.policy.snapshots import ACTS, DEATH, FAILING, RANKS, record, serve, s
 from tests.policy.test_policy_wrong_answers import ON_TRIAL
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.node.detectors import detect_withheld_restarts
+from yrnode.node.reporting.detectors import detect_withheld_restarts
 from yrnode.policy.components import phase
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions import trial

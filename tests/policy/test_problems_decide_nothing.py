@@ -16,9 +16,9 @@ from yrnode.deploy.plan import replacement_status
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.escalation import Ladder, Remedy, Step
 from yrnode.model.incident import NodeFaults, RankFault
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.remedy import Ladder, Remedy, Step
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.model.snapshot import NodeProblem, Snapshot
 from yrnode.policy.cluster.node_faults import read_faults

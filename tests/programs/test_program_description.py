@@ -28,7 +28,7 @@ from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program, UnexpectedExit
-from yrnode.programs.base.rollout import RolloutRules
+from yrnode.programs.base.rollout_rules import RolloutRules
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import create_check, list_checks
 from yrnode.programs.registry import PROGRAMS

@@ -14,7 +14,7 @@ from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.redaction import Redactor
 from yrnode.model.revision import RolloutState
 from yrnode.model.routing import RouterStatus
-from yrnode.node.detectors import run_detectors
+from yrnode.node.reporting.detectors import run_detectors
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.known_secrets import KnownSecrets

@@ -10,7 +10,7 @@ from tests.relay.test_relay import DEAD, SERVING, format_event
 from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.model.traffic import WINDOW_S
-from yrnode.node.routing.access_log_watch import AccessLogFollower
+from yrnode.node.reporting.access_log_watch import AccessLogFollower
 from yrnode.relay.protocol import access_log
 from yrnode.relay.protocol.messages import NODE_HEADER
 

@@ -17,7 +17,7 @@ from tests.support.waiting import scale
 from yrnode.explain.incidents.advice import ADVICE
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import NodeTime, Problem
-from yrnode.node.incidents import host_watch
+from yrnode.node.runner import host_watch
 from yrnode.programs.vllm.preflight.npus import check_npus
 from yrnode.telemetry.metrics import Metrics
 from yrnode.telemetry.needed_actions import EXPIRY_ALERT, SPECIFIC_ALERTS

@@ -36,7 +36,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
 from yrnode.node.operator.named_keys import AddKeyRequest, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest
-from yrnode.node.operator.rollout import RollbackRequest, RolloutStep
+from yrnode.node.operator.rollout_requests import RollbackRequest, RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
 from yrnode.node.routing.relay_evidence import TrafficQuery
 from yrnode.store import codec

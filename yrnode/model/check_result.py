@@ -72,7 +72,7 @@ class Measurements(TypedDict, total=False):
     requested_at: float  # `answers`: the last request for a round of probes that it has completed (`collapses.py`)
     awaits_peer: float  # flag of `handoff`: it has not been tested yet
     hook_fails: float  # flag of `handoff`: it fails, although the ranks work as a proxy calls them
-    route: float  # `completion`: the generation of the route that was tested (`model/remedy.py`)
+    route: float  # `completion`: the generation of the route that was tested (`model/escalation.py`)
     queued: float  # flag of `completion`, `canary`, `progress`: a test without an answer may only wait behind clients
     confirmed: float  # flag of `completion`: enough requests in a row have failed on this route
     narrowed: float  # flag of `completion`: direct requests to the ranks were tried too

@@ -8,11 +8,11 @@ from enum import Enum
 
 from yrnode.model.availability import Downtime
 from yrnode.model.cache_keys import CacheKeys
+from yrnode.model.escalation import LadderReport
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
 from yrnode.model.named_key import NamedKey
-from yrnode.model.remedy import LadderReport
 from yrnode.model.replacement import Replacements, Shutdown
 from yrnode.model.revision import ComponentRollout, CurrentRevision, RolloutRequest
 

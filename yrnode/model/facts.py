@@ -13,6 +13,7 @@ from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, Chec
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
 from yrnode.model.collapse import Collapse
 from yrnode.model.engine_recovery import EnginePoll
+from yrnode.model.escalation import Ladder
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
@@ -23,7 +24,6 @@ from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.protection import MissingProtections
 from yrnode.model.rank_start import RankStart
-from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.routing import Backend, RouterStatus
 from yrnode.model.spec import ComponentSpec

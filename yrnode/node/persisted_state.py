@@ -15,12 +15,12 @@ from typing import Any, TypeVar
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.escalation import Ladder
 from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.named_key import NamedKey, NamedKeys
-from yrnode.model.remedy import Ladder
 from yrnode.process import json_file
 from yrnode.store import codec
 from yrnode.store.saved_file import SavedFile

@@ -29,7 +29,7 @@ from yrnode.policy.ranks.failed_handoffs import find_failed_handoff
 from yrnode.policy.ranks.shared_caches import find_sharing_ranks
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.withdrawal import is_serving
-from yrnode.policy.routing import ladder
+from yrnode.policy.routing import escalation
 from yrnode.policy.routing.backends import find_failed_replicas
 from yrnode.policy.routing.route import find_route
 from yrnode.policy.routing.stage_pairs import list_unpaired_groups
@@ -49,7 +49,7 @@ PEERS_CHECK: CheckName = "peers"
 def build_health(facts: Facts) -> NodeHealth:
     """Return the health that this node publishes.
 
-    Each fault is also shown as a problem. Add a problem that must decide nothing in `node/detectors.py`.
+    Each fault is also shown as a problem. Add a problem that must decide nothing in `node/reporting/detectors.py`.
     """
     by_component = find_component_faults(facts)
     of_groups = [*_find_mixed_images(facts), *_find_waiting_engines(facts)]
@@ -252,7 +252,7 @@ def _find_warning(component: ComponentView, facts: Facts) -> Problem | None:
     if not failing:
         return None
     since, name = min(failing)
-    if name == ladder.COMPLETION_CHECK and not ladder.is_refuted(facts):
+    if name == escalation.COMPLETION_CHECK and not escalation.is_refuted(facts):
         return None
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
@@ -298,7 +298,7 @@ def _find_failed_service(facts: Facts) -> Iterator[Problem]:
     if is_down or (state.steps and ROUTER in facts.components):
         since = NodeTime(facts.node_name, state.failing_since)
         groups = facts.router_layout.groups if is_down else ()
-        yield Problem(ladder.describe_failure(facts), since, (ROUTER, *groups))
+        yield Problem(escalation.describe_failure(facts), since, (ROUTER, *groups))
 
 
 def _is_service_down(facts: Facts) -> bool:
@@ -324,7 +324,7 @@ def _awaits_first_test(router: ComponentView, facts: Facts) -> bool:
 
     A fault right after the first SERVING gets a remedy only if the test has passed by then.
     """
-    history = router.checks.get(ladder.COMPLETION_CHECK)
+    history = router.checks.get(escalation.COMPLETION_CHECK)
     if history is None or history.passed or history.consecutive_failures or facts.ladder.passed_with:
         return False
     return facts.now - (router.ready_at or 0.0) < FIRST_TEST_S

@@ -12,7 +12,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.policy.components import cache, component
 from yrnode.policy.group import serving
 from yrnode.policy.ranks import engine_recovery
-from yrnode.policy.routing import ladder
+from yrnode.policy.routing import escalation
 
 
 def find_withheld_restarts(facts: Facts) -> dict[str, Cause]:
@@ -49,5 +49,5 @@ def _find_group_failure(group: GroupView, facts: Facts) -> Cause | None:
 
 
 def _list_remedies(usual: Facts) -> Iterator[tuple[str, Cause]]:
-    for step in ladder.preview_steps(usual):
+    for step in escalation.preview_steps(usual):
         yield from ((target, step.cause) for target in step.generations or (ROUTER,))

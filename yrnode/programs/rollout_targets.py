@@ -13,7 +13,7 @@ from yrnode.model.layout import GroupLayout
 from yrnode.model.rendered import name_process_digest
 from yrnode.model.revision import ConfigChange
 from yrnode.policy.group.coupling import resolve_coupled_groups
-from yrnode.programs.base.rollout import Settings, TargetSettings
+from yrnode.programs.base.rollout_rules import Settings, TargetSettings
 from yrnode.programs.registry import PROGRAMS
 
 _DIGEST_LENGTH = 12

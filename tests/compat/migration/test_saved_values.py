@@ -11,13 +11,13 @@ from yrnode.explain.availability.downtimes import LastRecord
 from yrnode.model.availability import History
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.escalation import Ladder
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.group import GroupRecord
-from yrnode.model.remedy import Ladder
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.node import persisted_state
-from yrnode.node.incidents.good_starts import GoodStartsByName
-from yrnode.node.ranks.start_tracker import StartsByRank
+from yrnode.node.reporting.good_starts import GoodStartsByName
+from yrnode.node.reporting.start_tracker import StartsByRank
 from yrnode.node.revisions.files import SavedRevisions
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.routing.access_rules import build_access_rules

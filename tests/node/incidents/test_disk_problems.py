@@ -17,8 +17,8 @@ from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.resources import Resource, ResourceUse
-from yrnode.node import detectors
 from yrnode.node.problems import report_problems
+from yrnode.node.reporting import detectors
 from yrnode.node.runner import directory_monitor
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks import mount

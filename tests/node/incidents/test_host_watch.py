@@ -10,7 +10,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, Failure
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RevisionView
-from yrnode.node.incidents import host_watch
+from yrnode.node.runner import host_watch
 from yrnode.node.state import NodeState
 from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.preflight.finding import Finding

@@ -19,10 +19,10 @@ from yrnode.explain.incidents.low_resources import RULES, explain_low_resource, 
 from yrnode.model.facts import ComponentView
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.resources import Resource, ResourceUse
-from yrnode.node.detectors import detect_low_resources
-from yrnode.node.incidents.resource_monitor import record_uses
-from yrnode.node.incidents.resource_readings import read_resources
 from yrnode.node.problems import report_problems
+from yrnode.node.reporting.detectors import detect_low_resources
+from yrnode.node.reporting.resource_monitor import record_uses
+from yrnode.node.reporting.resource_samples import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog

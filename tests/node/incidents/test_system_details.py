@@ -18,7 +18,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.redaction import Redactor
 from yrnode.node.background import cancel_tasks
-from yrnode.node.incidents import system_details
+from yrnode.node.reporting import system_details
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 

@@ -26,16 +26,16 @@ from yrnode.model.cluster import (
     RestartRequest,
 )
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.escalation import Ladder, LadderReport, Remedy, Step
 from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
-from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.routing import Desired
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.operator_requests import apply_request
-from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import LADDER_FILE, PersistedState
+from yrnode.node.reporting.peer_traffic import PeerTraffic
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.routing import draining, routing
@@ -45,7 +45,7 @@ from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.cluster import operator_requests as policy
 from yrnode.policy.components.component import should_run
 from yrnode.policy.routing.backends import evaluate_backends
-from yrnode.policy.routing.ladder import Change
+from yrnode.policy.routing.escalation import Change
 from yrnode.process import json_file
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store.credentials import Credentials

@@ -15,7 +15,7 @@ from tests.support.cluster_file import address, cluster_file, free_everywhere
 from yrnode.model.cluster import ClusterState
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import Phase, PhaseReport
-from yrnode.node.peer_traffic import NO_CERTIFICATES
+from yrnode.node.reporting.peer_traffic import NO_CERTIFICATES
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.programs import host_checks
 from yrnode.programs.etcd.certificate_authority import issue_certificates

@@ -14,7 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.revision import RolloutRequest, RolloutState
 from yrnode.node.operator.operator_requests import apply_request
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.rollout_plan import plan_rollout
 from yrnode.policy.revisions.start_request import create_start_rollout

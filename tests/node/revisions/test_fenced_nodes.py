@@ -24,7 +24,7 @@ from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RevisionCheck, RevisionReport, RolloutState
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.policy.components.component import find_unready_dependencies
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.spares.automatic import find_unavailability

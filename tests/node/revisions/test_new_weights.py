@@ -19,7 +19,7 @@ from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.revision import CurrentRevision, RevisionCheck, RolloutRequest, RolloutState, get_number
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.operator.operator_requests import apply_request
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.validation import read_change_times
 from yrnode.policy.components.cached_blocks import MAX_KINDS, describe_start_blocker

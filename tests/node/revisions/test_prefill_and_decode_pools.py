@@ -11,9 +11,9 @@ from tests.policy.incident_snapshots import add_health, get_status
 from yrnode.config.layout import list_backends
 from yrnode.explain.availability.present_roles import list_single_points
 from yrnode.explain.incidents.overview import build_overview
+from yrnode.model.escalation import Ladder
 from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import GroupState, Phase, PhaseReport
-from yrnode.model.remedy import Ladder
 from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components.routers import list_serving_routers

@@ -12,7 +12,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.revision import RolloutState
-from yrnode.node.detectors import detect_unpaired_stages
+from yrnode.node.reporting.detectors import detect_unpaired_stages
 from yrnode.node.routing.ended_peers import EndedPeers, list_ended_peers
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.policy.revisions.report import list_target_statuses

@@ -13,7 +13,7 @@ from yrnode.cli.traffic_check import choose_watched_groups
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import CommandFailed, RequestRejected
 from yrnode.model.revision import RolloutState
-from yrnode.node.operator.rollout import RollbackRequest, request_rollback
+from yrnode.node.operator.rollout_requests import RollbackRequest, request_rollback
 from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup
 from yrnode.policy.revisions.withdrawal import decide_withdrawals
 

@@ -25,7 +25,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.revision import ConfigChange, RevisionCheck, RevisionReport, RolloutState
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.node.operator.operator_requests import apply_request
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group, follow_revisions
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.published_health import may_wait_for_next_write

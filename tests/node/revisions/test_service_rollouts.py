@@ -20,7 +20,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, RolloutState
 from yrnode.model.rollout_target import TargetStatus
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import follow_revisions, install_saved_revisions
 from yrnode.node.state import NodeState
 from yrnode.policy.components.component import decide_action

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from tests.programs.checks.conftest import RANK, Clock, Server, create_answer, create_context
 from yrnode.model.check_result import CheckResult, CheckStatus
-from yrnode.model.remedy import RequestRoute
+from yrnode.model.escalation import RequestRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check
 from yrnode.programs.router import router_completion

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from yrnode.config.load import load_cluster
-from yrnode.node.incidents.host_watch import CheckRecord
+from yrnode.node.runner.host_watch import CheckRecord
 from yrnode.programs import specs
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.parallel import run_concurrently

@@ -12,7 +12,7 @@ from tests.simulation.revisions.steps import Step
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.node.operator import operator_requests
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.policy.operator.impact import validate_request
 from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.revisions import rollout_order

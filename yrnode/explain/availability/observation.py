@@ -23,7 +23,7 @@ from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.components.routers import find_node_stop
-from yrnode.policy.routing.ladder import COMPLETION_CHECK
+from yrnode.policy.routing.escalation import COMPLETION_CHECK
 from yrnode.policy.routing.route import find_route
 
 MAX_CAUSE_LENGTH = 200

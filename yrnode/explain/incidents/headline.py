@@ -12,7 +12,7 @@ from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
-from yrnode.policy.routing.ladder import FAILURE
+from yrnode.policy.routing.escalation import FAILURE
 
 
 class ServingState(str, Enum):

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from yrnode.explain.status import readiness
-from yrnode.model.facts import ComponentView, GroupView
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState, Phase
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
@@ -97,21 +97,21 @@ def get_group_progress(group: GroupView, snapshot: Snapshot) -> OperationProgres
     return None
 
 
-def estimate_start_time(components: Iterable[str], groups: Iterable[str], snapshot: Snapshot) -> float | None:
+def estimate_start_time(components: Iterable[str], groups: Iterable[str], facts: Facts) -> float | None:
     """Return how long it usually takes until all of these are ready, or None if one has never started.
 
     Tiers start one after the other, so the slowest member of each tier counts.
     """
     slowest: dict[Tier, float] = {}
-    for component in (snapshot.components[name] for name in components if name in snapshot.components):
-        seconds = snapshot.start_times.components.get(component.name)
+    for component in (facts.components[name] for name in components if name in facts.components):
+        seconds = facts.start_times.components.get(component.name)
         if seconds is None:
             return None
         slowest[component.tier] = max(slowest.get(component.tier, 0.0), seconds)
-    for group in (snapshot.groups[name] for name in groups if name in snapshot.groups):
-        tiers = [snapshot.components[name].tier for name in group.members if name in snapshot.components]
-        if tiers and group.name in snapshot.start_times.groups.keys() - snapshot.start_times.outdated:
-            slowest[tiers[0]] = max(slowest.get(tiers[0], 0.0), snapshot.start_times.groups[group.name])
+    for group in (facts.groups[name] for name in groups if name in facts.groups):
+        tiers = [facts.components[name].tier for name in group.members if name in facts.components]
+        if tiers and group.name in facts.start_times.groups.keys() - facts.start_times.outdated:
+            slowest[tiers[0]] = max(slowest.get(tiers[0], 0.0), facts.start_times.groups[group.name])
     return sum(slowest.values()) if slowest else None
 
 

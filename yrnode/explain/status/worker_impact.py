@@ -4,30 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.facts import Facts
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.ranks.cache_users import hides_failed_loads, list_cache_users, list_groups_without_breaker
 
 
-def list_affected_groups(stopping_groups: Collection[str], snapshot: Snapshot) -> list[str]:
+def list_affected_groups(stopping_groups: Collection[str], facts: Facts) -> list[str]:
     """Return the groups that use the workers, and keep running."""
-    names = (name for name in list_cache_users(snapshot) if name not in stopping_groups)
-    return [name for name in names if not is_stopped(name, snapshot)]
+    names = (name for name in list_cache_users(facts) if name not in stopping_groups)
+    return [name for name in names if not is_stopped(name, facts)]
 
 
-def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], snapshot: Snapshot) -> list[str]:
+def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], facts: Facts) -> list[str]:
     """Describe what the groups notice while the workers of these nodes are stopped."""
-    lacking = list_groups_without_breaker(snapshot)
+    lacking = list_groups_without_breaker(facts)
     by_effect: dict[str, list[str]] = {}
     for name in groups:
-        is_local = not snapshot.group_layouts[name].node_set.isdisjoint(nodes)
+        is_local = not facts.group_layouts[name].node_set.isdisjoint(nodes)
         if name in lacking:
             effect = (
                 "no circuit breaker, so a failed load may cause wrong responses in a rank without the cache plug-in, "
                 "and requests may stall or fail"
             )
-        elif hides_failed_loads(name, snapshot):  # Delete in 0.8.0
+        elif hides_failed_loads(name, facts):  # Delete in 0.8.0
             effect = (
                 "vLLM ignores failed loads, so one in progress may stall, and cause wrong responses until the group "
                 "restarts; later requests are served without the cache"

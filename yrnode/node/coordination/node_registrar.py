@@ -22,9 +22,9 @@ from yrnode.model.availability import Downtime
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.escalation import LadderReport
 from yrnode.model.event import EventType
 from yrnode.model.incident import NodeHealth
-from yrnode.model.remedy import LadderReport
 from yrnode.model.replacement import Shutdown
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check

@@ -28,7 +28,7 @@ from yrnode.model.cluster import NodeRegistration
 from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView
 from yrnode.model.identity import DaemonIdentity
-from yrnode.node import background, deploy_watch, detectors, traffic_watch
+from yrnode.node import background, deploy_watch
 from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import cache_key_sync, etcd_finder, node_prober, silent_workers
@@ -38,6 +38,7 @@ from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.etcd_versions import watch_versions
 from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
+from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import (
     list_handoff_peers,
@@ -49,30 +50,30 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.start_command import find_start_command
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.incidents import cache_access, host_watch
-from yrnode.node.incidents.feature_watch import FeatureWatch
-from yrnode.node.incidents.good_starts import GoodStarts
-from yrnode.node.incidents.incident_tracker import IncidentTracker
-from yrnode.node.incidents.resource_monitor import monitor_resources
-from yrnode.node.incidents.start_errors import read_start_errors
-from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
-from yrnode.node.key_sync import KeySync
 from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
-from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.ranks import cache_epochs, key_caches
+from yrnode.node.ranks.feature_watch import FeatureWatch
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
-from yrnode.node.ranks.start_tracker import StartTracker
+from yrnode.node.reporting import access_log_watch, cache_access, detectors, traffic_watch
+from yrnode.node.reporting.good_starts import GoodStarts
+from yrnode.node.reporting.incident_tracker import IncidentTracker
+from yrnode.node.reporting.peer_traffic import PeerTraffic
+from yrnode.node.reporting.resource_monitor import monitor_resources
+from yrnode.node.reporting.start_errors import read_start_errors
+from yrnode.node.reporting.start_tracker import StartTracker
+from yrnode.node.reporting.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
-from yrnode.node.routing import access_log_watch, ended_peers, replica_watch
+from yrnode.node.routing import ended_peers, replica_watch
 from yrnode.node.routing.relay_link import RelayLink
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
+from yrnode.node.runner import host_watch
 from yrnode.node.runner.component_runner import RunnerContext
 from yrnode.node.runner.directory_monitor import DirectoryMonitor
 from yrnode.node.runner.log_monitor import limit_logs

@@ -30,10 +30,10 @@ from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
-from yrnode.node.operator.rollout import RollbackRequest, RolloutStep, request_rollback, request_rollout
-from yrnode.node.peer_traffic import PeerTraffic
+from yrnode.node.operator.rollout_requests import RollbackRequest, RolloutStep, request_rollback, request_rollout
+from yrnode.node.reporting.access_log_watch import AccessLogWatch
+from yrnode.node.reporting.peer_traffic import PeerTraffic
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
-from yrnode.node.routing.access_log_watch import AccessLogWatch
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.node.routing.relay_evidence import TrafficQuery, build_evidence
 from yrnode.policy.operator import verbs

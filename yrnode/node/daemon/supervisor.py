@@ -22,12 +22,12 @@ from yrnode.node.availability.recorder import AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
+from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.decisions import decide_actions
-from yrnode.node.incidents.good_starts import GoodStarts
-from yrnode.node.incidents.incident_tracker import IncidentTracker
-from yrnode.node.key_sync import KeySync
 from yrnode.node.operator.operator_requests import list_stop_requests
-from yrnode.node.ranks.start_tracker import StartTracker
+from yrnode.node.reporting.good_starts import GoodStarts
+from yrnode.node.reporting.incident_tracker import IncidentTracker
+from yrnode.node.reporting.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing

@@ -12,10 +12,10 @@ import time
 from concurrent.futures import Future
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.escalation import LadderReport
 from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView
 from yrnode.model.layout import ROUTER
-from yrnode.model.remedy import LadderReport
 from yrnode.model.routing import Backend
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
@@ -26,7 +26,7 @@ from yrnode.node.routing.router_access import RouterAccess, list_live_clients
 from yrnode.node.routing.router_reconciler import RouterReconciler
 from yrnode.node.routing.shared_address import SharedAddress
 from yrnode.policy.components.routers import get_entrance
-from yrnode.policy.routing.ladder import decide_change
+from yrnode.policy.routing.escalation import decide_change
 from yrnode.policy.routing.route import list_answering_groups
 from yrnode.programs.router.router_api import RouterClient, RouterError, RouterUnreachable
 
@@ -39,7 +39,7 @@ REMEDY_TARGET = "service"
 
 
 class Remedies:
-    """Keeps the state of the ladder of remedies (`policy/routing/ladder.py`), and publishes this node's part."""
+    """Keeps the state of the ladder of remedies (`policy/routing/escalation.py`), and publishes this node's part."""
 
     def __init__(self, groups: GroupCoordinator) -> None:
         self._groups = groups

@@ -16,10 +16,10 @@ from yrnode.model.revision import name_revision
 from yrnode.policy.cluster import fences, images, operator_requests, replacements
 from yrnode.policy.components import (
     cache,
+    escalation_steps,
     etcd_member,
     etcd_nodes,
     mounts,
-    remedy_steps,
     restart,
     routers,
     services,
@@ -216,7 +216,7 @@ def _find_malfunction(component: ComponentView, facts: Facts) -> Cause | None:
         if component.deadline is not None and facts.now >= component.deadline:
             return start_limit.explain_timeout(component, facts)
         return delivery.find_start_failure(component, facts) if component.tier is Tier.ENGINE else None
-    cause = find_health_problem(component, facts) or remedy_steps.find_component_restart(component, facts)
+    cause = find_health_problem(component, facts) or escalation_steps.find_component_restart(component, facts)
     return cause if cause is not None and cause.is_failure and _may_restart(component, cause, facts) else None
 
 

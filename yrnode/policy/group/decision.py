@@ -41,7 +41,7 @@ from yrnode.model.group import STARTED_AS, GroupKind, GroupOperation, GroupRecor
 from yrnode.model.lifecycle import FAILURE_RESET_S
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol, replacements
 from yrnode.policy.cluster.writes import write_records
-from yrnode.policy.components import cache, cached_blocks, component, etcd_nodes, phase, remedy_steps, restart
+from yrnode.policy.components import cache, cached_blocks, component, escalation_steps, etcd_nodes, phase, restart
 from yrnode.policy.group import cache_nodes, coupling, failed_starts, prerequisites, serving
 from yrnode.policy.ranks import engine_recovery, stall_limit
 from yrnode.policy.revisions import group_revision, trial
@@ -205,7 +205,7 @@ def _check_running_group(group: GroupView, facts: Facts) -> WriteRecords | None:
         case EngineRecovery() as recovery:
             return _write_recovery(group, recovery, facts)
     worker_restart = serving.find_restart_cause(group, facts) if has_ranks else None
-    if uncounted := worker_restart or remedy_steps.find_group_restart(group, facts):
+    if uncounted := worker_restart or escalation_steps.find_group_restart(group, facts):
         return _restart_group(group, uncounted, facts, failures=group.record.failures)
     return _record_stability(group, facts)
 

@@ -15,7 +15,7 @@ from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.checks.check_context import Check, CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks
 from yrnode.programs.base.preflight.finding import Checks, Executable, PreflightContext, Stage
-from yrnode.programs.base.rollout import RolloutRules
+from yrnode.programs.base.rollout_rules import RolloutRules
 from yrnode.programs.base.spec.host import Host
 
 

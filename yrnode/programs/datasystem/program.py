@@ -9,11 +9,11 @@ from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.datasystem import host_checks, worker_logs, worker_spec
 from yrnode.programs.datasystem.hooks import WorkerHooks
-from yrnode.programs.datasystem.rollout import ROLLOUT
 from yrnode.programs.datasystem.worker_kv import WorkerKvCheck
 from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
 from yrnode.programs.datasystem.worker_peers import WorkerPeersCheck
 from yrnode.programs.datasystem.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
+from yrnode.programs.datasystem.worker_rollout import ROLLOUT
 from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck
 
 

@@ -8,9 +8,9 @@ from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.etcd import etcd_data_dir, etcd_spec, host_checks, program_choice
+from yrnode.programs.etcd.etcd_rollout import ROLLOUT
 from yrnode.programs.etcd.member_checks import EtcdAlarmCheck, EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 from yrnode.programs.etcd.membership import EtcdMembership
-from yrnode.programs.etcd.rollout import ROLLOUT
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:

@@ -22,7 +22,7 @@ from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program
-from yrnode.programs.base.rollout import RolloutRules
+from yrnode.programs.base.rollout_rules import RolloutRules
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.account import find_account_or_default
 from yrnode.programs.base.spec.host import Host

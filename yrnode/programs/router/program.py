@@ -16,13 +16,13 @@ from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import engines_flag, host_checks, keepalived_spec, router_spec
 from yrnode.programs.router.relay_health import RelayHealthCheck
-from yrnode.programs.router.rollout import ROLLOUT
 from yrnode.programs.router.router_completion import (
     PROBE_TIMEOUT_S,
     OtherModelsCheck,
     RouterCompletionCheck,
     RouterContext,
 )
+from yrnode.programs.router.router_rollout import ROLLOUT
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
 

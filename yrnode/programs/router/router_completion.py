@@ -16,9 +16,9 @@ import aiohttp
 
 from yrnode.model.check_params import RouterTestParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
-from yrnode.model.remedy import RequestRoute
+from yrnode.model.escalation import RequestRoute
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
+from yrnode.policy.routing.escalation import CLIENT_WINDOW_S
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.vllm.checks.rank_check import RankContext

@@ -8,7 +8,7 @@ from yrnode.programs.datasystem.worker_logs import list_client_logs
 from yrnode.programs.vllm.checks.descriptions import CHECKS
 from yrnode.programs.vllm.lifecycle.hooks import RankHooks
 from yrnode.programs.vllm.preflight import host_checks
-from yrnode.programs.vllm.rollout import ROLLOUT
+from yrnode.programs.vllm.rank_rollout import ROLLOUT
 from yrnode.programs.vllm.spec import rank_spec
 from yrnode.programs.vllm.spec.misplaced_variables import describe_ignored_variables
 

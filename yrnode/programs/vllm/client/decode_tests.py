@@ -18,7 +18,7 @@ import aiohttp
 
 from yrnode.injected.middleware.handoffs import Interruption
 from yrnode.model.check_result import CheckResult, CheckStatus
-from yrnode.policy.routing.ladder import TRANSFER_DETAIL
+from yrnode.policy.routing.escalation import TRANSFER_DETAIL
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.completion import ModelServer, Prompt
 from yrnode.programs.vllm.client.handshake import NotTested

@@ -15,8 +15,8 @@ from yrnode.model.derived import derive_once
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import NodeProblem
 from yrnode.model.traffic import MAX_GAP_S, WINDOW_S, Traffic, sum_traffic
-from yrnode.node.peer_traffic import PeerTraffic, compute_period_s
 from yrnode.node.problems import report_problems
+from yrnode.node.reporting.peer_traffic import PeerTraffic, compute_period_s
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 

@@ -14,7 +14,7 @@ from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING, HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
-from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
+from yrnode.programs.base.rollout_rules import RolloutRules, Settings, TargetSettings
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.programs.vllm.spec.block_format import compute_block_format
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts

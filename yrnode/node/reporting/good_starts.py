@@ -15,7 +15,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.model.start_history import StartFacts, StartHistory, list_changes
 from yrnode.model.text import shorten_names
 from yrnode.node import background
-from yrnode.node.incidents.start_facts import read_start_facts
+from yrnode.node.reporting.start_facts import read_start_facts
 from yrnode.node.runner.start_times import compute_command_digest
 from yrnode.node.state import NodeState
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir

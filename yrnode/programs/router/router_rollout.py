@@ -18,7 +18,7 @@ from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import LISTENER_DIGEST, RELAY_DIGEST, name_process_digest
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING, HANDOFF_SETTING, RolloutTarget, StatePlace
-from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
+from yrnode.programs.base.rollout_rules import RolloutRules, Settings, TargetSettings
 
 _ROUTED = ("router.groups", "router.prefill", "router.decode", "models behind the router")
 

@@ -1,4 +1,4 @@
-"""The ladder of remedies for requests that fail although no rank reports a fault (`policy/routing/ladder.py`)."""
+"""The ladder of remedies for requests that fail although no rank reports a fault (`policy/routing/escalation.py`)."""
 
 from __future__ import annotations
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from yrnode.model.cause import Cause
+from yrnode.model.escalation import Step
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.layout import ROUTER
-from yrnode.model.remedy import Step
 from yrnode.policy.components.routers import list_present_routers
 
 

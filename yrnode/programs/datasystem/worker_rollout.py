@@ -7,7 +7,7 @@ from yrnode.config.declarations import dump_for_digest
 from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
-from yrnode.programs.base.rollout import RolloutRules, TargetSettings
+from yrnode.programs.base.rollout_rules import RolloutRules, TargetSettings
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 
 

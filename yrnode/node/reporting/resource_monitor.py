@@ -11,7 +11,7 @@ from yrnode.explain.incidents import low_resources
 from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.resources import ResourceUse
-from yrnode.node.incidents.resource_readings import read_resources
+from yrnode.node.reporting.resource_samples import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
 

@@ -8,7 +8,7 @@ from yrnode.config.layout import list_etcd_nodes
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
-from yrnode.programs.base.rollout import RolloutRules, TargetSettings
+from yrnode.programs.base.rollout_rules import RolloutRules, TargetSettings
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:

@@ -8,7 +8,7 @@ from yrnode.config.service import Service
 from yrnode.model.layout import name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
-from yrnode.programs.base.rollout import RolloutRules, TargetSettings
+from yrnode.programs.base.rollout_rules import RolloutRules, TargetSettings
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:

@@ -17,10 +17,10 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckStatus, Measurements
+from yrnode.model.escalation import Ladder, Remedy, RequestRoute, Step
 from yrnode.model.event import EventType
 from yrnode.model.facts import Facts
 from yrnode.model.layout import CACHE_GROUP, ROUTER
-from yrnode.model.remedy import Ladder, Remedy, RequestRoute, Step
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.cluster.operator_requests import get_group_record, is_paused
 from yrnode.policy.components import routers

@@ -21,7 +21,7 @@ from yrnode.model.limits import truncate_text
 from yrnode.model.protection import MissingProtections
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.incidents.rank_protections import RankProtections
+from yrnode.node.ranks.rank_protections import RankProtections
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
