@@ -11,15 +11,19 @@ from typing import Any
 from docs.markdown_table import format_table
 from yrnode.api import control, routes
 from yrnode.api.openapi import ERRORS, resolve_types
-from yrnode.api.request_types import Route
+from yrnode.cli.daemon import load_features
 from yrnode.interface.control import ImpactJson
 from yrnode.interface.incidents import IncidentFactsJson
 from yrnode.interface.outputs import COMMAND_OUTPUTS
+from yrnode.interface.route import Route
 from yrnode.interface.schemas import REFERENCE, build_schemas
 
 Schema = dict[str, Any]
-READ_ROUTES = resolve_types(routes.READ_ROUTES)
-CONTROL_ROUTES = resolve_types(control.CONTROL_ROUTES)
+_OF_FEATURES = [item for kind in load_features() for item in kind.routes.items()]
+READ_ROUTES = resolve_types(routes.READ_ROUTES | {n: route for n, route in _OF_FEATURES if n.startswith("GET ")})
+CONTROL_ROUTES = resolve_types(
+    control.CONTROL_ROUTES | {n: route for n, route in _OF_FEATURES if n not in READ_ROUTES}
+)
 SHARED_PARTS = (ImpactJson, IncidentFactsJson)
 """No answer has only these keys, but several have all of them."""
 MIN_SHARED_KEYS = 3

@@ -18,6 +18,7 @@ from ruamel.yaml import YAML
 
 from docs import api_reference
 from docs.markdown_table import format_table
+from yrnode.cli.daemon import load_features
 from yrnode.cli.help import EXAMPLES
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.config.load import parse_cluster_file
@@ -43,7 +44,7 @@ from yrnode.model.units import format_time_span
 from yrnode.policy.components import restart
 from yrnode.programs import health_checks, specs
 from yrnode.programs.vllm.preflight.known_faults import KNOWN_FAULTS
-from yrnode.telemetry.gauges import Gauges
+from yrnode.telemetry.gauges import Gauges, MetricFamilies
 from yrnode.telemetry.metrics import Metrics
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "packaging/tools"))
@@ -172,6 +173,8 @@ def format_metrics() -> str:
     registry = Metrics("", "", lambda: snapshot)._registry
     metrics = [(collector.describe()[0], collector._labelnames) for collector in registry._collector_to_names]  # type: ignore[attr-defined]
     families: list[Any] = list(Gauges("").list_families())
+    for kind in load_features():
+        families += MetricFamilies("", kind.gauges, kind.counters).list_families()
     metrics += [(family, family._labelnames) for family in families]
     rows = []
     for metric, labels in sorted(metrics, key=lambda item: str(item[0].name)):

@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1] / "yrnode"
 # From top to bottom. Packages of one layer must not import each other. A named folder is a package of its own.
 LEVELS = (
-    {"__main__", "extras"},
+    {"__main__", "extras", "features"},
     {"cli"},
     {"deploy"},
     {"demo", "collect", "importer", "node.container"},
@@ -41,6 +41,11 @@ POLICY_FOLDERS = ("operator", "spares", "group", "revisions", "routing", "compon
 """From top to bottom, below the files of policy/ itself."""
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
 PURE = {"model", "policy", "explain"}
+PURE_IN_FEATURES = {
+    *(f"availability.{name}" for name in ("downtimes", "journal", "report", "sharing", "timeline")),
+    *(f"notifications.{name}" for name in ("decisions", "records", "situation")),
+    "read_ahead.weight_uses",
+}
 NO_IO = {
     *("os", "io", "socket", "select", "selectors", "subprocess", "shutil", "tempfile", "signal", "fcntl", "ctypes"),
     *("time", "datetime", "asyncio", "threading", "logging", "random", "secrets", "uuid"),
@@ -115,6 +120,20 @@ def allowed(package: str, other: str) -> bool:
     return LEVEL[other] > LEVEL[package]
 
 
+def test_the_core_imports_no_feature_and_no_feature_another() -> None:
+    edges = [edge for edge in list_edges(read_sources(ROOT)) if package_of(edge[1]) == "features"]
+    assert edges
+    assert [edge for edge in edges if edge[0].split(".")[:3] != edge[1].split(".")[:3]] == []
+
+
+@pytest.mark.parametrize("name", sorted(PURE_IN_FEATURES))
+def test_the_decisions_of_a_feature_are_pure(name: str) -> None:
+    module = f"yrnode.features.{name}"
+    source = (ROOT.parent / f"{module.replace('.', '/')}.py").read_text("utf-8")
+    others = {found for _, found in imports(source) if found.removeprefix("yrnode.features.") not in PURE_IN_FEATURES}
+    assert [found for found in others if does_io(module, found) or package_of(found) not in ("", *PURE)] == []
+
+
 def test_every_module_belongs_to_a_layer() -> None:
     assert [file for file in FILES if file.name != "__init__.py" and not package_of(module_of(file))] == []
 
@@ -143,6 +162,7 @@ def test_imports_point_down() -> None:
         ("yrnode.process.exit_watcher", "from yrnode.process.cleanup import stale_files as files"),
         ("yrnode.programs.base.preflight.ports", "from yrnode.programs import specs"),
         ("yrnode.api.routes", "from yrnode import cli"),
+        ("yrnode.cli.daemon", "from yrnode.features.drill.feature import FEATURE"),
         ("yrnode.fake_vllm.engine_core", "from yrnode.model import lifecycle as state"),
         ("yrnode.cli.demo", "from yrnode.fake_vllm import engine_core as core"),
         ("yrnode.cli.run", "from . import main"),

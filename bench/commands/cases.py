@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from bench.commands.inputs import NODE, RANK, REQUEST_ID
+from tests.support.features import FEATURE_ROUTES
 from yrnode.api.control import CONTROL_ROUTES
 from yrnode.api.routes import READ_ROUTES
 
@@ -52,6 +53,6 @@ _QUERIES = {"GET /logs": f"?name={RANK}"}
 
 ROUTES = {
     name + _QUERIES.get(name, ""): _BODIES.get(name.rpartition("/")[2], _GROUP) if name.startswith("POST") else None
-    for name in READ_ROUTES | CONTROL_ROUTES
+    for name in READ_ROUTES | CONTROL_ROUTES | FEATURE_ROUTES
 }
 """The body of each request, or None."""

@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from tests.support.features import create_feature
 from yrnode.api.server import ApiServer
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.cache_stats import COLD_S
+from yrnode.features.availability.feature import AvailabilityFeature
+from yrnode.features.drill.feature import DrillFeature
+from yrnode.features.notifications.feature import NotificationsFeature
 from yrnode.model.availability import Timeline
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
@@ -25,6 +29,7 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.npu import NodeNpus
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.node.daemon.daemon_feature import FeatureSet
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
@@ -108,6 +113,10 @@ class FakeNodeHandle:
         self.asked: list[tuple[str, str, str, str]] = []
         self.events = CountingEventLog(where / "events.jsonl")
         self.metrics = Metrics("n0", "9.9.9", self.create_snapshot)
+        self.features = FeatureSet(nullcontext)
+        self.features.add(create_feature(AvailabilityFeature, recorder=self))
+        self.features.add(create_feature(DrillFeature, injector=self, events=self.events))
+        self.features.add(create_feature(NotificationsFeature))
         self.logs = {"etcd": [where / "etcd.log.1", where / "etcd.log"]}
 
     def create_snapshot(self) -> Snapshot:
@@ -125,7 +134,7 @@ class FakeNodeHandle:
     def is_alive(self) -> bool:
         return self.beating
 
-    async def refresh_availability(self) -> None:
+    async def refresh(self) -> None:
         await asyncio.sleep(0)
 
     def build_timeline(self) -> Timeline:
@@ -157,7 +166,7 @@ class FakeNodeHandle:
         impact = self._describe_impact(request, target, ["worker", R0] if target == "worker" else [], dry_run)
         return impact | NOT_DRAINED
 
-    async def request_drill(
+    async def inject_fault(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
     ) -> dict[str, Any]:
         await asyncio.sleep(0)

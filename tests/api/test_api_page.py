@@ -20,7 +20,6 @@ from tests.support.waiting import scale
 from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
-from yrnode.explain.availability.single_points import RISK_TEXTS
 from yrnode.explain.incidents import chinese
 from yrnode.explain.incidents.advice import ADVICE, ERROR_ADVICE
 from yrnode.explain.incidents.headline import ServingState
@@ -29,6 +28,7 @@ from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_T
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, CacheUse
 from yrnode.explain.status.operation_progress import ACTIVITIES
 from yrnode.explain.status.restart_timing import GROUP_PHASES
+from yrnode.explain.status.single_points import RISK_TEXTS
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType

@@ -4,7 +4,8 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from yrnode.api.control import REQUESTS
+from tests.support.features import FEATURE_ROUTES
+from yrnode.api.control import CONTROL_ROUTES
 
 ROLLBACK = {"target": "serve", "revision": "2-abc", "failure": "fails requests"}
 RELEASED = {
@@ -19,14 +20,16 @@ RELEASED = {
 
 
 @pytest.fixture
-def post(unix, monkeypatch):
+def post(node, unix, monkeypatch):
     """Return a function that sends a request to a handler which returns the parsed body."""
 
     async def echo(_, body):
         return asdict(body)
 
     async def send(name, body):
-        monkeypatch.setitem(REQUESTS, name, replace(REQUESTS[name], handler=echo))
+        key = f"POST /control/{name}"
+        routes = CONTROL_ROUTES if key in CONTROL_ROUTES else node.features.routes
+        monkeypatch.setitem(routes, key, replace(routes[key], handler=echo))
         async with unix.post(f"/control/{name}", json=body) as response:
             return response.status, await response.json()
 
@@ -71,4 +74,5 @@ async def test_a_released_route_still_converts_values(post, name):
 
 
 def test_no_later_route_converts_values():
-    assert {name for name, route in REQUESTS.items() if route.converts_values} == RELEASED.keys()
+    routes = CONTROL_ROUTES | FEATURE_ROUTES
+    assert {name.rpartition("/")[2] for name, route in routes.items() if route.converts_values} == RELEASED.keys()

@@ -19,7 +19,7 @@ from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import read_line, run_command, start_process
 from tests.support.waiting import scale, until
 from yrnode.api.server import ApiServer
-from yrnode.cli import drill
+from yrnode.features.drill import command
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -41,18 +41,18 @@ IMPACT: dict[str, Any] = {
 
 
 def test_the_impact_names_components_groups_nodes_and_time() -> None:
-    title, components, extent, time = drill.format_drill_impact(IMPACT)
+    title, components, extent, time = command.format_drill_impact(IMPACT)
     assert title.startswith("drill kill rank/serve/0: ")
     assert all(name in components for name in ("rank/serve/1, rank/serve/0", "decode", "etcd, worker"))
     assert "8 ranks of serve, decode on n0, n1, n2" in extent
     assert "2 min 10 s" in time
-    assert "not known" in drill.format_drill_impact({**IMPACT, "typical_s": None})[-1]
+    assert "not known" in command.format_drill_impact({**IMPACT, "typical_s": None})[-1]
 
 
 def test_the_impact_of_a_drill_without_a_component() -> None:
-    etcd = drill.format_drill_impact({**IMPACT, "drill": "etcd-empty", "target": "etcd"})
+    etcd = command.format_drill_impact({**IMPACT, "drill": "etcd-empty", "target": "etcd"})
     assert "set aside" in etcd[0]
-    daemon = drill.format_drill_impact({**IMPACT, "drill": "daemon-kill", "target": "yrnode", "nodes": ["n0"]})
+    daemon = command.format_drill_impact({**IMPACT, "drill": "daemon-kill", "target": "yrnode", "nodes": ["n0"]})
     assert "restarts no component" in daemon[1]
 
 
@@ -114,12 +114,12 @@ async def test_a_drill_passes_only_if_the_expected_components_restart(
     timeout: str,
 ) -> None:
     """The ranks restart with the worker."""
-    request_drill = node.request_drill
+    inject_fault = node.inject_fault
 
     async def request_with_ranks(*args: Any) -> dict[str, Any]:
-        return {**await request_drill(*args), "untouched": ["etcd", "router"], "detected_by": ["worker"]}
+        return {**await inject_fault(*args), "untouched": ["etcd", "router"], "detected_by": ["worker"]}
 
-    monkeypatch.setattr(node, "request_drill", request_with_ranks)
+    monkeypatch.setattr(node, "inject_fault", request_with_ranks)
     options = ("--yes", "--reason", "test", "--timeout", timeout, "-o", "json", "--config", file)
     command = asyncio.ensure_future(run_command("drill", "kill", "worker", *options))
     await asyncio.wait_for(restart_components(node, *names), scale(30))
@@ -135,7 +135,9 @@ async def test_a_daemon_is_killed_only_after_it_has_recorded_the_drill(
 ) -> None:
     killed: list[tuple[int, int]] = []
     # The process that listens is this one.
-    monkeypatch.setattr("yrnode.cli.drill.send_signal", lambda *call: killed.append((call[-1], len(node.asked))))
+    monkeypatch.setattr(
+        "yrnode.features.drill.command.send_signal", lambda *call: killed.append((call[-1], len(node.asked)))
+    )
     options = ("--yes", "--reason", "test", "--timeout", "100ms", "-o", "json", "--config", file)
     code, out, _ = await run_command("drill", "daemon-kill", *options)
     assert (code, killed) == (1, [(signal.SIGKILL, 1)])
@@ -148,4 +150,4 @@ def test_a_lost_rank_that_returns_counts_as_restarted_and_a_failing_service_does
     states = {"rank/serve/0": "ready", "rank/serve/1": "stopped", "service/exporter": "backoff"}
     before = {"components": {name: {"state": state, "instance": "old"} for name, state in states.items()}}
     after = {"components": {name: {"state": "ready", "instance": "new"} for name in states}}
-    assert drill._list_restarted(before, after) == ["rank/serve/0", "rank/serve/1"]
+    assert command._list_restarted(before, after) == ["rank/serve/0", "rank/serve/1"]

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tests.support.commands import call_yrnode
-from yrnode.cli.kv_check import format_text
-from yrnode.programs.datasystem.kv_benchmark import BenchmarkError, KvBenchmark, SizeResult
+from yrnode.features.kv_check.command import format_text
+from yrnode.features.kv_check.kv_benchmark import BenchmarkError, KvBenchmark, SizeResult
 
 
 def test_each_size_has_a_row_with_its_counts_and_latencies() -> None:

@@ -12,8 +12,8 @@ from tests.cli.command_line import run_command
 from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from tests.relay.test_fair_queue import FLOOD, OTHER
 from tests.relay.test_open_requests import one_rank
-from yrnode.cli import request_search, requests
-from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
+from yrnode.features.requests import command, log_search
+from yrnode.features.requests.log_search import RequestQuery, join_summaries, search_log
 from yrnode.process.access_log_reader import parse_line
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
@@ -100,9 +100,7 @@ def test_only_the_lines_of_the_period_are_parsed_in_whatever_order_they_are(tmp_
     records.append(RequestRecord('","time":1.0,', 1200.0, "10.0.0.1"))
     append_lines(tmp_path, 10**6, b"".join(map(_encode_line, records)))
     parsed = []
-    monkeypatch.setattr(
-        request_search, "parse_line", lambda kind, line: parsed.append(line) or parse_line(kind, line)
-    )
+    monkeypatch.setattr(log_search, "parse_line", lambda kind, line: parsed.append(line) or parse_line(kind, line))
     summary = search_log(tmp_path, "n0", RequestQuery(10, since=1000.0, until=2000.0))
     assert [request.time for request in summary.latest] == [2000.0, 1500.25, 1200.0, 1000.0]
     assert len(parsed) == 4
@@ -166,8 +164,8 @@ async def test_a_dead_node_and_a_dead_disk_leave_the_results_of_the_others(relay
     assert (await relays.search())[0] == 1
 
     is_thawed = threading.Event()
-    monkeypatch.setattr(requests, "search_log", lambda *_: is_thawed.wait(60))
-    monkeypatch.setattr(requests, "TIMEOUT_S", 0.1)
+    monkeypatch.setattr(command, "search_log", lambda *_: is_thawed.wait(60))
+    monkeypatch.setattr(command, "TIMEOUT_S", 0.1)
     code, _, err = await relays.search("a")
     is_thawed.set()
     assert (code, err.startswith("no access log can be read; that of n0: no result after 0.1 s")) == (1, True)
@@ -273,7 +271,7 @@ async def test_a_removed_log_of_another_node_gets_a_warning(relays):
 
 
 async def test_a_node_that_sums_no_tokens_is_named(relays, monkeypatch):
-    monkeypatch.setattr(requests.PeerClient, "stream", lambda *_, **__: [{"count": 1}])
+    monkeypatch.setattr(command.PeerClient, "stream", lambda *_, **__: [{"count": 1}])
     assert "its yrnode is too old to sum tokens" in (await relays.search())[2]
     code, out, err = await relays.search("--key", "a", "-o", "json")
     assert (code, json.loads(out)["count"], "too old to select by key" in err) == (1, 0, True)

@@ -5,8 +5,9 @@ import re
 import pytest
 
 from tests.support.pages import ROOT, list_code_lines, list_pages
-from yrnode.cli import cache, incidents, request_text, starts, status_tables
+from yrnode.cli import cache, incidents, starts, status_tables
 from yrnode.cli.table import format_title
+from yrnode.features.requests import request_text
 
 NODE = "ANY-NODE"
 GROUP = "ANY-GROUP"

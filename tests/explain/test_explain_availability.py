@@ -13,11 +13,11 @@ from tests.explain.test_lost_machines import SEEN, find_losses
 from tests.policy.incident_snapshots import NO_ETCD, NODES, add_router, cluster, fault, lose, stopping
 from tests.policy.replica_snapshots import add_replica
 from tests.policy.snapshots import ME, record
-from yrnode.explain.availability.journal import CUT_OFF, Observation, add_observation
-from yrnode.explain.availability.observation import observe_serving
-from yrnode.explain.availability.report import compute_availability, select_window
-from yrnode.explain.availability.timeline import join_intervals, limit_timeline, merge_timelines
 from yrnode.explain.incidents.overview import build_overview
+from yrnode.explain.status.serving_level import observe_serving
+from yrnode.features.availability.journal import CUT_OFF, Observation, add_observation
+from yrnode.features.availability.report import compute_availability, select_window
+from yrnode.features.availability.timeline import join_intervals, limit_timeline, merge_timelines
 from yrnode.model.availability import (
     AGREED,
     SUSPECTED,

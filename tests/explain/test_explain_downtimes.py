@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
-from yrnode.explain.availability.downtimes import LastRecord, begin_downtimes, find_idle_tiers, find_outages
+from yrnode.features.availability.downtimes import LastRecord, begin_downtimes, find_idle_tiers, find_outages
 from yrnode.model.availability import Downtime
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest

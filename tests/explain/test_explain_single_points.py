@@ -11,7 +11,7 @@ from tests.policy.replica_snapshots import add_replica
 from tests.policy.snapshots import record
 from yrnode.cli.control import format_extent
 from yrnode.cli.status_summary import format_summary
-from yrnode.explain.availability.single_points import describe_drain, find_single_points
+from yrnode.explain.status.single_points import describe_drain, find_single_points
 from yrnode.model.cluster import KnownNames
 from yrnode.model.facts import Connection
 from yrnode.model.group import GroupState

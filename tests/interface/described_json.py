@@ -4,13 +4,14 @@ from functools import cache
 
 import jsonschema_rs
 
+from tests.support.features import FEATURE_ROUTES
 from yrnode.api.control import CONTROL_ROUTES
 from yrnode.api.openapi import resolve_types
 from yrnode.api.routes import READ_ROUTES
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 from yrnode.interface.schemas import build_schemas
 
-ROUTES = resolve_types(READ_ROUTES | CONTROL_ROUTES)
+ROUTES = resolve_types(READ_ROUTES | CONTROL_ROUTES | FEATURE_ROUTES)
 
 
 @cache

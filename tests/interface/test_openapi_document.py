@@ -15,6 +15,7 @@ from tests.api.incident_states import emit_incident
 from tests.interface.described_json import ROUTES, build_all_schemas, list_violations
 from tests.interface.full_scrape import list_snapshots
 from tests.interface.real_answers import SocketConnection, fetch_document
+from tests.support.features import FEATURE_ROUTES
 from yrnode.api.control import REQUESTS, create_control_app
 from yrnode.api.routes import READ_ROUTES
 from yrnode.cli.main import COMMANDS
@@ -26,7 +27,7 @@ def list_served_routes(directory):
     app = create_control_app(FakeNodeHandle(directory))
     routes = {f"{route.method} {route.resource.canonical}" for route in app.router.routes() if route.method != "HEAD"}
     routes.remove("POST /control/{request}")
-    return routes | {f"POST /control/{name}" for name in REQUESTS}
+    return routes | {f"POST /control/{name}" for name in REQUESTS} | FEATURE_ROUTES.keys()
 
 
 @pytest.mark.parametrize("is_socket", [False, True])
@@ -36,7 +37,7 @@ def test_each_listener_serves_a_valid_document_of_its_routes(tmp_path, is_socket
         document = fetch_document(connection)
     schemathesis.openapi.from_dict(document).validate()
     described = {f"{method.upper()} {path}" for path, methods in document["paths"].items() for method in methods}
-    assert described == (list_served_routes(tmp_path) if is_socket else READ_ROUTES.keys())
+    assert described == (list_served_routes(tmp_path) if is_socket else READ_ROUTES.keys() | {"GET /availability"})
 
 
 def test_the_answers_of_a_node_with_a_start_an_incident_and_a_pending_rollout_match(tmp_path):

@@ -8,8 +8,8 @@ from pydantic_core import to_json
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.request_records import create_stream
-from yrnode.cli.request_search import RequestQuery, search_log
 from yrnode.explain.status.logged_traffic import HISTORY_S
+from yrnode.features.requests.log_search import RequestQuery, search_log
 from yrnode.model.traffic import FAILED_REQUESTS, STEP_S, WINDOW_S, NodeTraffic
 from yrnode.node.reporting.access_log_watch import INCOMPLETE, NOT_READ, AccessLogFollower, AccessLogWatch
 from yrnode.relay.protocol.access_log import FILE, append_lines

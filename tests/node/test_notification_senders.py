@@ -13,10 +13,9 @@ from tests.support.cluster_file import address, free_everywhere
 from tests.support.waiting import until
 from tests.support.webhook_receiver import WebhookReceiver
 from yrnode.config.cluster import Cluster
-from yrnode.model.notification import NotifyStatus
+from yrnode.features.notifications.notifier import Notifier
 from yrnode.model.redaction import Redactor
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.notifications.notifier import Notifier
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
@@ -33,7 +32,6 @@ class PreparedState:
     node_name: str
     port: int
     view: Snapshot = field(default_factory=lambda: SERVES)
-    notify: NotifyStatus = field(default_factory=NotifyStatus)
     problems: dict = field(default_factory=dict)
     may_use_address = True
     redact = Redactor()
@@ -54,7 +52,7 @@ class Senders:
         self.running: dict[str, Notifier] = {}
 
     def start(self, node: str) -> None:
-        state = self.states[node] = replace(self.states[node], notify=NotifyStatus())
+        state = self.states[node] = replace(self.states[node])
 
         def get_cluster() -> Cluster:
             nodes = {name: {"address": address(at)} for at, name in enumerate(NODES)}
@@ -68,7 +66,7 @@ class Senders:
         await self.running.pop(node).close()
 
     def find_active(self) -> str:
-        return next((node for node in self.running if self.states[node].notify.is_active), "")
+        return next((node for node, notifier in self.running.items() if notifier.status.is_active), "")
 
     async def show(self, view: Snapshot, messages: int = 1) -> list[tuple[str, str]]:
         """Return the sender and the state of the messages that follow."""

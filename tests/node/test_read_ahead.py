@@ -7,8 +7,8 @@ import contextlib
 import os
 import re
 import signal
-from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,10 +24,11 @@ from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
 from tests.support.waiting import until
 from yrnode.cli.status_tables import format_weights
+from yrnode.features.read_ahead import feature, read_ahead_helper
+from yrnode.features.read_ahead.feature import WeightStatus
 from yrnode.model.rendered import RenderedRevision, RevisionView
+from yrnode.model.spec import WeightSource
 from yrnode.model.units import MB
-from yrnode.model.weights import WeightSource, WeightStatus
-from yrnode.node.ranks import read_ahead, read_ahead_helper
 from yrnode.node.state import NodeState
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.spec.account import find_account
@@ -60,13 +61,15 @@ def create_state(directory: Path, *models: Path, **keys: object) -> NodeState:
     return state
 
 
-async def run_until(state: NodeState, condition: Callable[[], bool]) -> None:
-    reader = read_ahead.ReadAhead(state)
+async def run_until(state, condition):
+    """Return the status of each group's weights, once it meets the condition."""
+    reader = feature.ReadAhead(SimpleNamespace(state=state))
     try:
-        await until(condition, report=lambda: state.weights)
+        await until(lambda: condition(reader.weights), report=lambda: reader.weights)
     finally:
         await reader.close()
-    assert condition(), state.weights
+    assert condition(reader.weights), reader.weights
+    return reader.weights
 
 
 @pytest.mark.parametrize(
@@ -101,11 +104,11 @@ def test_files_are_opened_as_the_user_of_the_ranks() -> None:
         file, source = model / "m.safetensors", WeightSource(str(model), "auto")
         file.write_text("x")
         file.chmod(0o644)
-        assert read_ahead.run_helper(source, account, 0, 1) == (WeightStatus(1, 1), 1)
+        assert feature.run_helper(source, account, 0, 1) == (WeightStatus(1, 1), 1)
         with use_rights_of(account):
             assert read_ahead_helper.read_weights(str(model), "auto", (), 0, 1, 60) == (1, None, 1)
         file.chmod(0o640)
-        assert read_ahead.run_helper(source, account, 0, 1)[0].error == "Permission denied"
+        assert feature.run_helper(source, account, 0, 1)[0].error == "Permission denied"
 
 
 def test_only_written_shared_memory_counts_as_touched() -> None:
@@ -122,15 +125,15 @@ def test_it_can_be_turned_off(tmp_path: Path) -> None:
 
 
 def test_models_share_the_budget_and_groups_share_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_ahead, "read_budget", lambda worker: 3 * MB)
+    monkeypatch.setattr(feature, "read_budget", lambda worker: 3 * MB)
     create_model(tmp_path / "a")
     create_model(tmp_path / "b")
     state = create_state(tmp_path, tmp_path / "a", tmp_path / "a", tmp_path / "b")
-    asyncio.run(
-        run_until(state, lambda: sum(bool(w.limit_bytes) > w.is_reading for w in state.weights.values()) == 3)
+    found = asyncio.run(
+        run_until(state, lambda weights: sum(bool(w.limit_bytes) > w.is_reading for w in weights.values()) == 3)
     )
-    assert state.weights["g0"] is state.weights["g1"]
-    assert {format_weights(vars(weights)) for weights in state.weights.values()} == {
+    assert found["g0"] is found["g1"]
+    assert {format_weights(vars(weights)) for weights in found.values()} == {
         "100 % of 2.0 MB resident",
         "50 % of 2.0 MB resident; free memory limits read-ahead to 50 %",
     }
@@ -139,11 +142,11 @@ def test_models_share_the_budget_and_groups_share_a_model(tmp_path: Path, monkey
 def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read_ahead, "read_budget", lambda worker: 4 * MB)
+    monkeypatch.setattr(feature, "read_budget", lambda worker: 4 * MB)
     files = create_model(tmp_path / "local")
     state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local")
     with contextlib.closing(FreezableMount(tmp_path / "remote", "fuse")) as mount, mount.frozen():
-        asyncio.run(run_until(state, lambda: all(read_share(file) == 1 for file in files)))
+        asyncio.run(run_until(state, lambda _: all(read_share(file) == 1 for file in files)))
 
 
 @pytest.mark.long

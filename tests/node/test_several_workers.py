@@ -24,8 +24,8 @@ from tests.support.split_ranks import add_ray_group, build_split_group
 from tests.support.waiting import repeat_for, scale
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster
-from yrnode.programs.datasystem import kv_benchmark
-from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark
+from yrnode.features.kv_check import kv_benchmark
+from yrnode.features.kv_check.kv_benchmark import PREFIX, KvBenchmark
 from yrnode.programs.datasystem.worker_kv import HELPER
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.usefixtures("quick_commands")]

@@ -10,15 +10,10 @@ import pytest
 from tests.policy.incident_snapshots import NO_ETCD, add_health, add_problem, cluster, fault, lose, starting
 from tests.policy.snapshots import record
 from tests.policy.test_policy_replicas import fail_probes
-from yrnode.explain.incidents import situation
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.incidents.situation import SituationWatch, read_situation, update_watch
-from yrnode.model.cause import Cause, Reason
-from yrnode.model.facts import Connection
-from yrnode.model.group import GroupState
-from yrnode.model.incident import NodeTime, Problem
-from yrnode.model.layout import RouterLayout
-from yrnode.model.notification import (
+from yrnode.features.notifications import decisions as policy
+from yrnode.features.notifications import situation
+from yrnode.features.notifications.records import (
     ALL_CLEAR,
     Delivery,
     DeliveryLog,
@@ -27,8 +22,13 @@ from yrnode.model.notification import (
     SenderTerm,
     Situation,
 )
+from yrnode.features.notifications.situation import SituationWatch, read_situation, update_watch
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import Connection
+from yrnode.model.group import GroupState
+from yrnode.model.incident import NodeTime, Problem
+from yrnode.model.layout import RouterLayout
 from yrnode.model.traffic_check import TrafficCheckOptions
-from yrnode.policy.cluster import notifications as policy
 
 SENDERS = ("a", "b", "c", "d", "e")
 DOWN = Situation("not-serving")

@@ -7,13 +7,14 @@ from dataclasses import replace
 import pytest
 
 from tests.policy.snapshots import RANKS, record, serve, snapshot, spec, view
+from yrnode.features.read_ahead.weight_uses import list_weight_uses
 from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.rendered import RenderedRevision, RevisionView
-from yrnode.model.weights import WeightSource
-from yrnode.policy.ranks.read_ahead import compute_budget, list_weight_uses
+from yrnode.model.spec import WeightSource
+from yrnode.policy.components.memory import compute_budget
 
 GB = 1024**3
 OLD, NEW = WeightSource("/old", "auto"), WeightSource("/new", "auto")

@@ -28,7 +28,10 @@ from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.routing.route import has_failed, list_tested_routes
 from yrnode.store import codec
 
-DECIDING = ("yrnode.policy.", "yrnode.cli.", "yrnode.deploy.", "yrnode.node.", "yrnode.programs.")
+DECIDING = tuple(
+    f"yrnode.{name}."
+    for name in ("policy", "cli", "deploy", "node", "programs", "features.drill", "features.read_ahead")
+)
 READERS = {
     # They publish them.
     "yrnode.node.problems",

@@ -15,7 +15,7 @@ from tests.support.relay import create_settings, create_state, open_client, read
 from tests.support.revisions import run_command
 from tests.support.routed_node import routed_file, running
 from tests.support.waiting import until
-from yrnode.cli.open_requests import find_open_requests
+from yrnode.features.requests.open_requests import find_open_requests
 from yrnode.model.errors import CommandFailed
 from yrnode.relay import seat_shares
 from yrnode.relay.access import Access

@@ -14,8 +14,8 @@ from tests.support.relay import relay_before
 from tests.support.request_records import create_stream
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from tests.support.waiting import until
-from yrnode.cli.request_search import RequestQuery, search_log
 from yrnode.fake_vllm.replies import DONE
+from yrnode.features.requests.log_search import RequestQuery, search_log
 from yrnode.injected.middleware import journal, marks, switch
 from yrnode.injected.middleware.token_meter import MeteredResponse, TokenMeter
 from yrnode.relay.protocol import token_usage

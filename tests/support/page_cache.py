@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from yrnode.node.ranks.read_ahead_helper import read_resident_share
+from yrnode.features.read_ahead.read_ahead_helper import read_resident_share
 
 
 def evict_file(path: Path) -> None:

@@ -14,19 +14,11 @@ from aiohttp import web
 
 from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler, create_error_response
-from yrnode.api.request_types import (
-    CONTROL_VERBS,
-    DRILLS,
-    ControlRequest,
-    DrainedRestartRequest,
-    DrainRequest,
-    NotifyRequest,
-    Route,
-    StopRequest,
-)
+from yrnode.api.request_types import CONTROL_VERBS, ControlRequest, DrainedRestartRequest, DrainRequest, StopRequest
 from yrnode.api.routes import NODE, READ_METHODS, READ_ROUTES, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.config.limits import MAX_BYTES
+from yrnode.interface.route import Route
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
@@ -43,7 +35,6 @@ from yrnode.store import codec
 
 if TYPE_CHECKING:
     from yrnode.interface.control import LocationJson, RecordedJson
-    from yrnode.interface.notify import NotifyJson
     from yrnode.interface.revisions import ConfigJson, RevisionJson
 
 BODY_TIMEOUT_S = 5.0
@@ -53,6 +44,7 @@ MAX_APPLY_BYTES = 4 * MAX_BYTES
 
 _LOCATION: web.AppKey[LocationJson] = web.AppKey("location")
 _ANY_BODY = dict[str, Any]
+_REQUEST_PREFIX = "POST /control/"
 
 
 def create_control_app(node: NodeHandle, location: LocationJson | None = None) -> web.Application:
@@ -60,7 +52,7 @@ def create_control_app(node: NodeHandle, location: LocationJson | None = None) -
 
     It has the read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file.
     """
-    app = create_app(node, _require_owner, READ_ROUTES | CONTROL_ROUTES)
+    app = create_app(node, _require_owner, READ_ROUTES | CONTROL_ROUTES | node.features.routes)
     answer: LocationJson = location or {"cluster": node.identity.cluster, "node": node.identity.node}
     app[_LOCATION] = answer
     app.router.add_post("/control/{request}", _handle_control)
@@ -87,9 +79,11 @@ async def _handle_control(request: web.Request) -> web.Response:
     if request.headers.get("Yrnode-Node", get_full_name(node)) != get_full_name(node):
         # Two nodes of one host may use the same run_dir by mistake.
         return create_error_response(f"this is {get_full_name(node)}; check --config and --node", 409)
-    if name not in REQUESTS:
-        raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(REQUESTS)}')
-    route = REQUESTS[name]
+    routes = (CONTROL_ROUTES | node.features.routes).items()
+    requests = {key.removeprefix(_REQUEST_PREFIX): route for key, route in routes if key.startswith(_REQUEST_PREFIX)}
+    if name not in requests:
+        raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(requests)}')
+    route = requests[name]
     body = await _read_body(request.clone(client_max_size=route.max_body_bytes))
     return web.json_response(await route.handler(request, _parse_body(route, body)))
 
@@ -172,10 +166,6 @@ async def _request_drain(node: NodeHandle, body: DrainRequest, requester: Reques
     return await node.request_drain(body.target, requester, body.reason, body.timeout_s, body.dry_run)
 
 
-async def _request_drill(drill: str, node: NodeHandle, body: ControlRequest, requester: Requester) -> object:
-    return await node.request_drill(drill, body.target, requester, body.reason, body.dry_run)
-
-
 async def _record_clean(node: NodeHandle, body: ControlRequest, requester: Requester) -> RecordedJson:
     cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {body.reason}")
     return {"seq": node.events.emit(body.target, EventType.OPERATOR_CLEAN, cause).seq}
@@ -197,10 +187,6 @@ async def _compare_config(request: web.Request, _: object) -> ConfigJson:
     node = request.app[NODE]
     await node.compare_own_file()
     return build_config_status(node.create_snapshot())
-
-
-async def _describe_receivers(request: web.Request, body: NotifyRequest) -> NotifyJson:
-    return await request.app[NODE].notifier.describe_receivers(test=body.test)
 
 
 _revision_route = partial(Route, max_body_bytes=MAX_APPLY_BYTES)
@@ -287,27 +273,11 @@ REQUESTS = {
         "control.RecordedJson",
         body=ControlRequest,
     ),
-    "notify": Route(
-        "the senders and receivers of notifications",
-        _describe_receivers,
-        "notify.NotifyJson",
-        body=NotifyRequest,
-        converts_values=True,
-    ),
-    **{
-        f"drill-{drill}": Route(
-            "inject the fault; `daemon-kill` only records its event",
-            _with_requester(partial(_request_drill, drill)),
-            "control.DrillImpactJson",
-            body=ControlRequest,
-        )
-        for drill in DRILLS
-    },
 }
 """`POST /control/NAME`, by name."""
 CONTROL_ROUTES = {
     "GET /location": Route(
         "the cluster file and the directories of the daemon", _get_location, "control.LocationJson"
     ),
-    **{f"POST /control/{name}": route for name, route in REQUESTS.items()},
+    **{_REQUEST_PREFIX + name: route for name, route in REQUESTS.items()},
 }

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from yrnode.api.availability import build_single_points
 from yrnode.api.starts import list_incident_starts
 from yrnode.api.timestamps import WallClock, format_timestamp
-from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents import history, outlook
 from yrnode.explain.incidents.commands import place_commands
 from yrnode.explain.incidents.culprit import describe_culprits
@@ -20,6 +18,8 @@ from yrnode.explain.incidents.repetition import list_recent_repetitions
 from yrnode.explain.incidents.repetition_advice import describe_pattern
 from yrnode.explain.incidents.routers import holds_address
 from yrnode.explain.status.operation_progress import estimate_remaining_time
+from yrnode.explain.status.present_roles import list_single_points
+from yrnode.explain.status.serving_level import observe_serving
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.derived import derive_once
 from yrnode.model.event import Event, EventType
@@ -33,6 +33,7 @@ from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record
 
 if TYPE_CHECKING:
+    from yrnode.interface.availability import SinglePointJson
     from yrnode.interface.incidents import (
         AdviceJson,
         CulpritJson,
@@ -59,7 +60,7 @@ def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallCloc
             for problem in overview.problems
         ],
         "repetitions": [_build_repetition(repetition, snapshot) for repetition in list_recent_repetitions(snapshot)],
-        "single_points": build_single_points(overview, snapshot),
+        "single_points": _build_single_points(overview, snapshot),
         "cluster_groups": {name: _build_group(name, overview, snapshot) for name in overview.groups},
         "nodes": _build_nodes(overview, snapshot),
         "routers": {
@@ -269,3 +270,18 @@ def _get_node_state(node: str, snapshot: Snapshot) -> str:
     if node == snapshot.node_name or node in snapshot.cluster.nodes:
         return "up"
     return "fenced" if node in snapshot.cluster.fences else "absent"
+
+
+def _build_single_points(overview: Overview, snapshot: Snapshot) -> list[SinglePointJson]:
+    return [
+        {
+            "kind": point.risk.value,
+            "nodes": list(point.nodes),
+            "effect": point.effect.value,
+            "text": point.text,
+            "cure": point.cure,
+            "can_fail_over": point.can_fail_over,
+            "values": point.values,
+        }
+        for point in list_single_points(overview, snapshot)
+    ]

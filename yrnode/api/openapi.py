@@ -10,8 +10,9 @@ from dataclasses import replace
 from typing import Any
 
 from yrnode import __version__, interface
-from yrnode.api.request_types import STREAM, Route
+from yrnode.api.request_types import STREAM
 from yrnode.interface import status
+from yrnode.interface.route import Route
 from yrnode.interface.schemas import build_schemas
 
 JSON = "application/json"

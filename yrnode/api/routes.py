@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Callable, Mapping
 from functools import cache, partial
@@ -13,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from aiohttp import web
 from annotated_types import Ge, Le
 
-from yrnode.api import availability, cache_stats, event_streams, request_limits, runbook, traffic, web_page
+from yrnode.api import cache_stats, event_streams, request_limits, runbook, traffic, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
-from yrnode.api.request_types import MAX_BODY_BYTES, MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM, Route
+from yrnode.api.request_types import MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM
 from yrnode.api.scrape_targets import list_scrape_targets
 from yrnode.api.socket_peer import is_control_socket
 from yrnode.api.starts import build_rank_starts
@@ -29,9 +28,9 @@ from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.interface.doc import Doc
+from yrnode.interface.route import MAX_BODY_BYTES, Route
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import Event
-from yrnode.model.layout import RELAY
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason
@@ -69,7 +68,8 @@ _HOST_NAMES = web.AppKey("host names", HostNames)
 
 def create_read_app(node: NodeHandle) -> web.Application:
     """Create the application of the TCP port, which cannot change anything."""
-    app = create_app(node, _require_read_request, READ_ROUTES)
+    of_features = {name: route for name, route in node.features.routes.items() if name.startswith("GET ")}
+    app = create_app(node, _require_read_request, READ_ROUTES | of_features)
     app[_HOST_NAMES] = HostNames(node.identity.node, *node.create_snapshot().other_nodes)
     return app
 
@@ -116,7 +116,9 @@ def get_full_name(node: NodeHandle) -> str:
 
 
 def get_current_status(node: NodeHandle) -> StatusJson:
-    return build_status(node.create_snapshot(), node.identity, time.monotonic(), time.time())
+    status = build_status(node.create_snapshot(), node.identity, time.monotonic(), time.time())
+    node.features.add_status(status)
+    return status
 
 
 def _get_cache_stats(node: NodeHandle, window_s: float = DEFAULT_WINDOW_S) -> CacheJson:
@@ -276,28 +278,6 @@ def _get_incidents(request: web.Request) -> web.Response:
     raise UsageError(f"no incident {ascii(name)[:80]} on this node; yrnode incidents lists them")
 
 
-async def _get_availability(request: web.Request) -> web.Response:
-    node = request.app[NODE]
-    await node.refresh_availability()
-    snapshot = node.create_snapshot()
-    has_relays = snapshot.router_layout.is_relay or RELAY in snapshot.names.component_nodes
-    reports = await node.collect_traffic() if has_relays else {}
-
-    def build_response() -> web.Response:
-        now = time.time()
-        until = min(parse_number(request, "until", math.ceil(now)), now)
-        since = parse_number(request, "since", max(0, int(until) - availability.DEFAULT_WINDOW_S))
-        is_synced = node.create_snapshot().cluster_synced
-        name = node.identity.cluster
-        return web.json_response(
-            availability.build_availability(
-                name, node.build_timeline(), since, until, is_synced=is_synced, reports=reports
-            )
-        )
-
-    return await request.app[LIMITS].run_in_turn(build_response)
-
-
 def _get_starts(request: web.Request) -> web.Response:
     return web.json_response(build_rank_starts(request.app[NODE].create_snapshot()))
 
@@ -420,9 +400,9 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
 
 
-_Number = Annotated[int, Ge(0), Le(10**MAX_DIGITS - 1)]
+QueryNumber = Annotated[int, Ge(0), Le(10**MAX_DIGITS - 1)]
 _Window = Annotated[int, Ge(int(MIN_WINDOW_S)), Le(int(MAX_WINDOW_S))]
-_Since = Annotated[_Number, Doc("only events with a higher `seq`")]
+_Since = Annotated[QueryNumber, Doc("only events with a higher `seq`")]
 _WAIT = Doc(f"seconds to wait if there is no new event, at most {MAX_EVENT_WAIT_S:g}")
 _WINDOW = Doc(f"the window in seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
 
@@ -442,8 +422,10 @@ READ_ROUTES = {
         _get_status,
         "status.StatusJson",
         {
-            "traffic": Annotated[_Number, Doc("1 adds the key `traffic`, which queries the other nodes")],
-            "rollout": Annotated[_Number, Doc("1 on the control socket marks `yrnode rollout` as running for 3 s")],
+            "traffic": Annotated[QueryNumber, Doc("1 adds the key `traffic`, which queries the other nodes")],
+            "rollout": Annotated[
+                QueryNumber, Doc("1 on the control socket marks `yrnode rollout` as running for 3 s")
+            ],
         },
     ),
     "GET /traffic": Route(
@@ -461,16 +443,7 @@ READ_ROUTES = {
         "outputs.Incidents | outputs.History | outputs.Timeline",
         {
             "name": Annotated[str, Doc("only this incident, with its timeline")],
-            "cards": Annotated[_Number, Doc("1 adds the web page's card to each incident")],
-        },
-    ),
-    "GET /availability": Route(
-        "when the cluster did not serve or was reduced, and why",
-        _get_availability,
-        "availability.AvailabilityJson",
-        {
-            "since": Annotated[_Number, Doc("the window's start, as Unix time (default: 7 days before the end)")],
-            "until": Annotated[_Number, Doc("the window's end, as Unix time (default: now)")],
+            "cards": Annotated[QueryNumber, Doc("1 adds the web page's card to each incident")],
         },
     ),
     "GET /starts": Route("the starts of this node's ranks", _in_turn(_get_starts), "outputs.Starts"),
@@ -485,7 +458,7 @@ READ_ROUTES = {
         f"the events of this node, oldest first; a stream with `Accept: {STREAM}`",
         _get_events,
         list[Event],
-        {"since": _Since, "wait": Annotated[_Number, _WAIT]},
+        {"since": _Since, "wait": Annotated[QueryNumber, _WAIT]},
         messages={"message": Event},
     ),
     "GET /stream": Route(

@@ -49,7 +49,6 @@ if TYPE_CHECKING:
         StatusJson,
         UnprovenJson,
         VersionsJson,
-        WeightsJson,
         WriteRejectionJson,
     )
 
@@ -228,7 +227,6 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> Gr
     record = group.record
     phases = list_phases(group.name, snapshot, overview.get_faults(group.name))
     cause = overview.groups[group.name].detail
-    weights = snapshot.weights.get(group.name)
     return {
         "generation": record.generation,
         "state": record.state.value,
@@ -236,7 +234,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> Gr
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
-        "weights": cast("WeightsJson", asdict(weights)) if weights else None,
+        "weights": None,  # The read-ahead fills it in.
         "lost_ranks": list(record.recovery.lost_ranks),
         "should_run": group.should_run,
         "failures": record.failures,

@@ -21,7 +21,7 @@ from yrnode.config.load import ClusterFile, load_cluster
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.config.routed_groups import build_router_layout
-from yrnode.explain.availability.single_points import find_single_points
+from yrnode.explain.status.single_points import find_single_points
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import name_service
 from yrnode.model.roles import Roles

@@ -15,11 +15,11 @@ from concurrent.futures import wait
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode import __version__
-from yrnode.api.notification_text import write_notification_text
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
@@ -38,6 +38,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.container.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
 from yrnode.node.daemon.composition import build_node
+from yrnode.node.daemon.daemon_feature import DaemonFeature
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.deploy_watch import is_lease_held
@@ -72,6 +73,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("yrnode.run")
 
+FEATURES = ("read_ahead", "drill", "availability", "notifications")
+"""The folders of `features/` that take part in the daemon. The others are only commands."""
 STOP_MARGIN_S = 30.0
 MOUNT_REPORT_PERIOD_S = 5.0
 MIN_NOTIFY_PERIOD_S = 0.02
@@ -89,6 +92,7 @@ def run_daemon(
     before anything has started.
     """
     systemd_library.LIBRARY.load()
+    features = load_features()
     local = _require_certificates(find_local_config(args.config, args.node, _wait_for_mount))
     secrets = KnownSecrets()
     own = get_node_directories(local.cluster, local.renderer.node)
@@ -103,7 +107,7 @@ def run_daemon(
             log.warning("check: %s", line)
         for line in local.renderer.parse_file(local.current, name_revision(local.current.id)).warnings:
             log.warning("%s", line)
-        daemon = _Daemon(local.cluster, library, unit, restartable=unit is not None or below_init)
+        daemon = _Daemon(local.cluster, library, features, unit, restartable=unit is not None or below_init)
         asyncio.run(daemon.run(early_signals))
         if unit is not None and daemon.supervisor.detached:
             # From now on, systemd's job says what a further signal is for.
@@ -112,9 +116,13 @@ def run_daemon(
                 log.info("restart was changed to stop; stopping all components")
                 local = replace(local, saved=library.saved, current=library.current.revision)
                 library = create_library(local, library.loaded, secrets)
-                daemon = _Daemon(local.cluster, library, unit, restartable=False)
+                daemon = _Daemon(local.cluster, library, features, unit, restartable=False)
                 asyncio.run(daemon.run(early_signals, shut_down=True))
     return EXIT_DETACHED if daemon.failed or (below_init and daemon.supervisor.detached) else 0
+
+
+def load_features() -> list[type[DaemonFeature]]:
+    return [import_module(f"yrnode.features.{name}.feature").FEATURE for name in FEATURES]
 
 
 def _wait_for_mount(key: str, path: Path) -> None:
@@ -213,6 +221,7 @@ class _Daemon:
 
     cluster: Cluster
     library: RevisionLibrary
+    feature_kinds: Sequence[type[DaemonFeature]]
     unit: SystemdUnit | None
     restartable: bool
     """Whether the daemon is started again when it ends."""
@@ -241,7 +250,7 @@ class _Daemon:
                 __version__,
                 stack,
                 restart_daemon=self._restart,
-                write_notification=write_notification_text,
+                feature_kinds=self.feature_kinds,
             )
             self.supervisor = node.supervisor
             unblock_signals(*BLOCKED_SIGNALS)

@@ -30,11 +30,14 @@ COMMANDS = {
     "import": ("import_scripts", "create a cluster file from the vLLM-Ascend scripts, without running them"),
     "status": ("status", "show whether the cluster serves, what is wrong, and what to do"),
     "incidents": ("incidents", "show past and open incidents: root cause, duration, and time per phase"),
-    "availability": ("availability", "show downtime and reduced capacity, and their causes"),
+    "availability": ("features.availability.command", "show downtime and reduced capacity, and their causes"),
     "starts": ("starts", "show the startup time of the ranks by phase, compared with previous starts"),
     "events": ("events", "show what happened on this node, and why"),
     "logs": ("logs", "show the output of a component"),
-    "requests": ("requests", "find a request by its ID, or list failed and slow requests and the busiest clients"),
+    "requests": (
+        "features.requests.command",
+        "find a request by its ID, or list failed and slow requests and the busiest clients",
+    ),
     "apply": ("apply", "make a cluster file the current revision on all nodes; most changes then need a rollout"),
     "rollout": ("rollout", "run a rolling update of groups, cache, router or etcd to the current revision"),
     "config": ("config", "show the revisions of the cluster file: history, text and differences"),
@@ -48,17 +51,20 @@ COMMANDS = {
     "fence": ("control", "declare a node powered off, so that the others no longer wait for it"),
     "recover-etcd": ("recover_etcd", "start a new etcd on this node, if the machines of the old one are dead"),
     "etcdctl": ("etcdctl", "run etcdctl with the address and the certificates of the cluster's etcd"),
-    "notify": ("notify", "show whether notifications arrive, or send a test message"),
+    "notify": ("features.notifications.command", "show whether notifications arrive, or send a test message"),
     "replace": ("replace", "move all roles of a node to a spare; a running node is drained first"),
-    "drill": ("drill", "inject one fault, and measure how fast it is detected and repaired"),
+    "drill": ("features.drill.command", "inject one fault, and measure how fast it is detected and repaired"),
     "clean": ("clean", "show what dead components have left on this node, and remove it"),
     "collect": ("collect", "create a support archive: logs, states and versions, with secrets redacted"),
     "probe": ("probe", "check whether this node is live or ready, for a container's health check"),
     "cache": ("cache", "show hit rates of the ranks' prefix caches, local and external"),
-    "kv-check": ("kv_check", "write values on one node and read them on another: hits and latencies"),
+    "kv-check": (
+        "features.kv_check.command",
+        "write values on one node and read them on another: hits and latencies",
+    ),
     "verify": ("verify", "check with real requests that the ranks serve and use the external cache"),
 }
-"""Each command's module in yrnode.cli, and its help.
+"""Each command's module, and its help. A module without a package is in `cli/`.
 
 The module has `add_arguments(parser)` and `run(args)`, which returns the exit code.
 """
@@ -189,7 +195,7 @@ def create_parser(name: str) -> CommandParser:
     module, description = COMMANDS[name]
     parser = CommandParser(f"yrnode {name}", f"{description[0].upper()}{description[1:]}.")
     with speed_up_imports():
-        command = import_module(f"yrnode.cli.{module}")
+        command = import_module(f"yrnode.{module}" if "." in module else f"yrnode.cli.{module}")
     command.add_arguments(parser)
     add_common_options(parser)
     parser.set_defaults(run=command.run, verb=name)

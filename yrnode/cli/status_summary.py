@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.card_text import format_block, format_cards
 from yrnode.api.cards import MAX_OF_ONE_KIND, CardWriter
-from yrnode.explain.availability.single_points import NEEDING_MORE_NPUS
+from yrnode.explain.status.single_points import NEEDING_MORE_NPUS
 from yrnode.model.cause import Reason
 from yrnode.model.text import sanitize_text, shorten_names
 

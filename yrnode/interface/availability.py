@@ -4,7 +4,7 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
-from yrnode.explain.availability.single_points import Risk, RiskEffect
+from yrnode.explain.status.single_points import Risk, RiskEffect
 from yrnode.interface.doc import Doc
 from yrnode.interface.traffic import Relays
 from yrnode.model.availability import ServingLevel

@@ -8,14 +8,12 @@ from dataclasses import dataclass, field, fields
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, FactView, WriteRejection
 from yrnode.model.incident import Incident, IncidentSummary
-from yrnode.model.notification import NotifyStatus
 from yrnode.model.npu import NpuReading
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.traffic import RelayCounts, RelayUsage
-from yrnode.model.weights import WeightStatus
 
 ETCD_UNREACHABLE = Cause(Reason.ETCD_UNAVAILABLE, "etcd unreachable")
 
@@ -76,11 +74,6 @@ class NodeView(FactView):
     # Standbys
     standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
     """The standby of each rank."""
-    # ReadAhead
-    weights: Mapping[str, WeightStatus] = field(default_factory=dict)
-    """The weights of each group."""
-    # Notifier
-    notify: NotifyStatus = field(default_factory=NotifyStatus)
     # HostWatch
     npus: NpuReading | None = None
     # `monitor_resources`

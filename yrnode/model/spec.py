@@ -11,7 +11,6 @@ from yrnode.model.check_result import CheckName
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
-from yrnode.model.weights import WeightSource
 
 P = TypeVar("P")
 
@@ -76,6 +75,17 @@ class CheckSpec:
     def get_params(self, _: type[P]) -> P:
         """Return them as this type, so that mypy checks their keys."""
         return cast(P, self.params)
+
+
+@dataclass(frozen=True)
+class WeightSource:
+    """Where the weights of a model are.
+
+    `path`: a local directory or file. `load_format`: vLLM's flag, which selects files of the directory.
+    """
+
+    path: str
+    load_format: str
 
 
 @dataclass(frozen=True)

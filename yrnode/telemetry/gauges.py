@@ -55,6 +55,9 @@ from yrnode.relay.protocol.latencies import LatencyHistogram
 from yrnode.relay.protocol.token_usage import UsageRow
 from yrnode.telemetry.needed_actions import NeededAction, list_needed_actions
 
+MetricTable = Mapping[str, tuple[str, str]]
+"""By name: the labels besides `node`, and the help text."""
+
 MAX_PENDING_KEYS = 10
 GAUGES = {
     "service_state": ("state", "1 for the cluster's current state as seen from this node, 0 for the other states."),
@@ -117,11 +120,6 @@ GAUGES = {
     "group_state": ("group state", "1 for the current state of the group, 0 for the other states."),
     "group_lost_ranks": ("group", "Number of failed ranks that the group runs without until its next restart."),
     "group_waiting_for_peer": ("group peer", "1 while the group's start is waiting for the peer node, otherwise 0."),
-    "weights_bytes": ("group", "Size of the weight files that the group loads on this node."),
-    "weights_resident_bytes": (
-        "group",
-        "Size of the group's weights in this node's page cache, estimated by sampling.",
-    ),
     "config_revision": ("", "Number of the current revision of the cluster file, 0 before the first one."),
     "config_rejected": ("", "1 while this node or its vLLM rejects the current revision, otherwise 0."),
     "config_file_unapplied": ("", "1 while the cluster file on this node matches no applied revision, otherwise 0."),
@@ -152,8 +150,6 @@ GAUGES = {
         "component state",
         "1 for the current state of the rank's circuit breaker (closed, open or missing), 0 for the others.",
     ),
-    "notify_active": ("", "1 while this node is the active sender of notifications, otherwise 0."),
-    "notify_faults": ("", "Number of notification receivers and other senders that this node reports as failing."),
     "failed_tasks": ("", "Number of internal tasks of yrnode that have failed and not recovered yet."),
     "daemon_resident_bytes": ("", "Resident memory of the yrnode daemon."),
     "daemon_open_files": ("", "Number of open file descriptors of the yrnode daemon."),
@@ -161,7 +157,6 @@ GAUGES = {
     "certificate_expiry_timestamp_seconds": ("file", "Expiry of the certificate in the file, as Unix time."),
     "build_info": ("version", "Always 1. The version of yrnode."),
 }
-"""By name: the labels besides `node`, and the help text."""
 
 COUNTERS = {
     "cache_tokens": (
@@ -173,7 +168,6 @@ COUNTERS = {
         "Number of the rank's lookups, loads and saves in the external cache: succeeded, failed, missed or skipped.",
     ),
     "cache_breaker_openings": ("component", "Number of times that the rank's circuit breaker has opened."),
-    "notifications": ("receiver result", "Number of notifications that this daemon has sent, or failed to send."),
     "engine_recoveries": (
         "group",
         "Number of recoveries inside the engines that the group has begun since its last restart.",
@@ -201,7 +195,7 @@ COUNTERS = {
         "Requests of this node's relay: answered, refused or lost. Delayed and resumed are subsets of answered.",
     ),
 }
-"""The same for the counters that are read from a snapshot too."""
+"""The counters that are read from a snapshot too."""
 
 HISTOGRAMS = {
     "relay_ttft_seconds": (
@@ -211,30 +205,40 @@ HISTOGRAMS = {
     "relay_tpot_seconds": ("api model", "Mean time per output token (TPOT) of each stream that the relay completed."),
     "relay_duration_seconds": ("api model", "Duration of each inference request that the relay completed."),
 }
-"""The same for the histograms, which the relay fills."""
+"""The histograms, which the relay fills."""
 STATUS_VALUES = {CheckStatus.OK: 1, CheckStatus.FAIL: 0, CheckStatus.UNKNOWN: -1}
 
 
-class Gauges:
-    """The gauges of one scrape."""
+class MetricFamilies:
+    """The samples of some gauges and counters in one scrape."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, gauges: MetricTable, counters: MetricTable) -> None:
         self._node = node
         self._families = {
             name: family(f"yrnode_{name}", text, labels=("node", *labels.split()))
-            for family, table in ((GaugeMetricFamily, GAUGES), (CounterMetricFamily, COUNTERS))
+            for family, table in ((GaugeMetricFamily, gauges), (CounterMetricFamily, counters))
             for name, (labels, text) in table.items()
         }
+
+    def list_families(self) -> Iterable[Metric]:
+        return self._families.values()
+
+    def set(self, name: str, value: float, *labels: str) -> None:
+        self._families[name].add_metric([self._node, *labels], float(value))
+
+
+class Gauges(MetricFamilies):
+    """The samples of this file's tables in one scrape."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(node, GAUGES, COUNTERS)
         self._histograms = {
             name: HistogramMetricFamily(f"yrnode_{name}", text, labels=("node", *labels.split()))
             for name, (labels, text) in HISTOGRAMS.items()
         }
 
     def list_families(self) -> Iterable[Metric]:
-        return [*self._families.values(), *self._histograms.values()]
-
-    def set(self, name: str, value: float, *labels: str) -> None:
-        self._families[name].add_metric([self._node, *labels], float(value))
+        return [*super().list_families(), *self._histograms.values()]
 
     def _set_one_of(self, name: str, values: type[Enum], present: Enum, *labels: str) -> None:
         for value in values:
@@ -248,10 +252,6 @@ class Gauges:
         self.set("etcd_available", snapshot.etcd_available)
         self.set("etcd_rejects_writes", snapshot.shown_rejection is not None)
         self.set("failed_tasks", len(snapshot.failed_tasks))
-        self.set("notify_active", snapshot.notify.is_active)
-        self.set("notify_faults", len(snapshot.find_problems(Reason.NOTIFY_FAILED)))
-        for labels, count in snapshot.notify.attempts.items():
-            self.set("notifications", count, *labels)
         for name, history in snapshot.node_checks.items():
             # The alert YrnodeDiskTrouble takes any other name for that of a directory.
             if name != HOST_CHECK:
@@ -270,10 +270,6 @@ class Gauges:
             self.set("engine_recoveries", group.record.recovery.count, group.name)
             self.set("group_lost_ranks", len(group.record.recovery.lost_ranks), group.name)
             self._set_one_of("group_state", GroupState, group.record.state, group.name)
-        for name, weights in snapshot.weights.items():
-            if weights.resident_bytes is not None:
-                self.set("weights_bytes", weights.size_bytes, name)
-                self.set("weights_resident_bytes", weights.resident_bytes, name)
         # Without a synced cluster state the other nodes are unknown, and have no series.
         if snapshot.cluster_synced:
             self._set_peers(snapshot)

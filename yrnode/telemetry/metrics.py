@@ -46,8 +46,14 @@ class Metrics:
     """The node reports restarts, their phases, leftovers and reconciles. The checks fill the histories."""
 
     def __init__(
-        self, node: str, version: str, create_snapshot: Callable[[], Snapshot], certificates: Sequence[Path] = ()
+        self,
+        node: str,
+        version: str,
+        create_snapshot: Callable[[], Snapshot],
+        certificates: Sequence[Path] = (),
+        collect_others: Callable[[str, Snapshot], Iterable[Metric]] = lambda *_: (),
     ) -> None:
+        """`collect_others` gets the node's name and the snapshot of each scrape, and returns further metrics."""
         # The `_created` series would double the number of series.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self._node = node
@@ -56,6 +62,7 @@ class Metrics:
         self._certificate_lane = Lane()
         self._read_certificates()
         self._create_snapshot = create_snapshot
+        self._collect_others = collect_others
         self.cache_history = CacheHistory()
         self.traffic = TrafficHistory()
         self._relay_reports: Sequence[RelayReport] = ()
@@ -130,7 +137,7 @@ class Metrics:
         latencies = (report["latencies"] for report in self._relay_reports if "latencies" in report)
         gauges.set_latencies([histogram for each in latencies for histogram in each["histograms"]])
         gauges.set_usage(join_rows([report.get("usage", ()) for report in self._relay_reports]))
-        return [*self._registry.collect(), *gauges.list_families()]
+        return [*self._registry.collect(), *gauges.list_families(), *self._collect_others(self._node, snapshot)]
 
     def _forget_removed_targets(self, snapshot: Snapshot) -> None:
         """Remove the series of the components and groups that a revision has removed."""

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.earlier_stack import DATA
 from tests.support.releases import FORMAT_2, VERSION_0_6_0
-from yrnode.explain.availability.downtimes import LastRecord
+from yrnode.features.availability.downtimes import LastRecord
 from yrnode.model.availability import History
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import OperatorRequest

@@ -10,16 +10,15 @@ from types import SimpleNamespace
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
-from yrnode.explain.availability import sharing
-from yrnode.explain.availability.journal import Observation
-from yrnode.explain.availability.report import select_window
+from yrnode.features.availability import downtime_log, recorder, sharing
+from yrnode.features.availability.history_store import HistoryStore
+from yrnode.features.availability.journal import Observation
+from yrnode.features.availability.report import select_window
 from yrnode.model.availability import AGREED, SUSPECTED, History, IntervalCause, ServingLevel
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.layout import GroupLayout
-from yrnode.node.availability import downtime_log, recorder
 from yrnode.node.state import NodeState
 from yrnode.store import codec
-from yrnode.store.availability import HistoryStore
 from yrnode.store.operations import KeyValue, TxnResult
 from yrnode.util import threads
 

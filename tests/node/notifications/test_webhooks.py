@@ -12,16 +12,15 @@ import pytest
 from tests.policy.incident_snapshots import add_problem, cluster, fault, get_status, lose, starting
 from tests.support.certs import make_certs
 from tests.support.webhook_receiver import KINDS, SECRET, TOKEN, WebhookReceiver
-from yrnode.api import notification_text
 from yrnode.api.config_notices import NOTICES
-from yrnode.api.notification_text import write_notification_text
 from yrnode.config.notify import Receiver
 from yrnode.explain.incidents.advice import ADVICE
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.incidents.situation import read_situation
-from yrnode.model.notification import ALL_CLEAR, Notification, Situation
-from yrnode.node.notifications import webhook_client
-from yrnode.node.notifications.webhook_client import DeliveryFailed, WebhookClient
+from yrnode.features.notifications import message_text, webhook_client
+from yrnode.features.notifications.message_text import write_notification_text
+from yrnode.features.notifications.records import ALL_CLEAR, Notification, Situation
+from yrnode.features.notifications.situation import read_situation
+from yrnode.features.notifications.webhook_client import DeliveryFailed, WebhookClient
 
 MESSAGE = Notification("prod", "n0", Situation("not-serving"), ALL_CLEAR, "cluster prod: NOT SERVING\n服务中断")
 MARKUP = '<!channel> <at user_id="all"></at> <@wang> <a href="x">y</a> [y](http://x) @all @here @13800000000 a&b '
@@ -233,10 +232,10 @@ def test_a_replacement_is_named_but_not_an_open_etcd(monkeypatch, language, word
         {**common, "kind": "open-etcd", "text": "etcd is open", "values": {}},
     ]
     assert {notice["kind"] for notice in notices} <= NOTICES.keys()
-    monkeypatch.setattr(notification_text, "build_config_status", lambda _: {"notices": notices})
+    monkeypatch.setattr(message_text, "build_config_status", lambda _: {"notices": notices})
     assert words not in write_text(cluster(), language)
     after_loss = Notification("prod", "n0", ALL_CLEAR, Situation("reduced", ("node-absent on n1",)), "")
-    text = notification_text.write_notification_text(after_loss, cluster(), language)
+    text = message_text.write_notification_text(after_loss, cluster(), language)
     assert words in text
     assert "etcd" not in text
 

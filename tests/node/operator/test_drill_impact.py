@@ -18,6 +18,8 @@ import pytest
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
 from tests.support.waiting import scale
+from yrnode.features.drill import fault_injector
+from yrnode.features.drill.fault_injector import FaultInjector
 from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
@@ -25,8 +27,7 @@ from yrnode.model.identity import Requester
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.operator import drill, operator_requests
-from yrnode.node.operator.drill import FaultInjector
+from yrnode.node.operator import operator_requests
 from yrnode.node.state import NodeState
 from yrnode.policy.operator.impact import compute_impact
 from yrnode.policy.operator.verbs import resolve_request
@@ -71,7 +72,7 @@ def node_state(tmp_path: Path) -> NodeState:
 
 
 def describe(node_state: NodeState, name: str, target: str) -> dict[str, Any]:
-    return drill.describe_drill_impact(node_state, name, target, accepted=False)
+    return fault_injector.describe_drill_impact(node_state, name, target, accepted=False)
 
 
 def list_restarting(node_state: NodeState, impact: dict[str, Any]) -> set[str]:
@@ -207,7 +208,7 @@ async def test_which_processes_get_which_signal(
     (real,) = lab.instance.list_processes()
     processes = {"main": replace(real, comm="vllm"), "engine": replace(real, pid=2**30, comm="VLLM::EngineCor")}
     monkeypatch.setattr(lab.instance, "list_processes", lambda: list(processes.values()))
-    monkeypatch.setattr(drill, "signal_processes", send := Mock(return_value=True))
+    monkeypatch.setattr(fault_injector, "signal_processes", send := Mock(return_value=True))
     await lab.inject(name, "rank/serve/0")
     send.assert_called_once_with([processes[each] for each in expected], number)
     assert lab.node_state.components["rank/serve/0"].fault_injected
@@ -258,7 +259,7 @@ async def test_a_kill_of_the_daemon_is_only_recorded(lab: DrillTarget) -> None:
 
 @pytest.fixture
 def short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(drill, "ETCD_DOWN_S", 0.05)
+    monkeypatch.setattr(fault_injector, "ETCD_DOWN_S", 0.05)
 
 
 @pytest.mark.usefixtures("short_outage")

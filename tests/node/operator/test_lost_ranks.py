@@ -10,6 +10,8 @@ import pytest
 
 from tests.node.revisions.two_revisions import Edits, TwoRevisions
 from yrnode.api.status import list_unready_reasons
+from yrnode.features.drill.fault_injector import describe_drill_impact
+from yrnode.features.read_ahead.weight_uses import list_weight_uses
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.engine_recovery import EngineRecovery, RankLoss
 from yrnode.model.errors import RequestRejected
@@ -17,14 +19,12 @@ from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
-from yrnode.node.operator.drill import describe_drill_impact
 from yrnode.node.operator.operator_requests import apply_request, describe_impact
 from yrnode.node.runner.start_times import StartTimeHistory
 from yrnode.policy.cluster.operator_requests import choose_draining_node
 from yrnode.policy.group.decision import decide_action
 from yrnode.policy.operator.impact import validate_request
 from yrnode.policy.operator.verbs import resolve_request
-from yrnode.policy.ranks.read_ahead import list_weight_uses
 from yrnode.policy.ranks.standby import may_start_standby
 from yrnode.policy.revisions.rollout_plan import find_rejection, plan_rollout
 from yrnode.telemetry.metrics import Metrics

@@ -97,7 +97,7 @@ class RequestedNode:
         )
         peers = PeerTraffic("n0", unused, Credentials())  # type: ignore[arg-type]
         identity = DaemonIdentity("n0", "lab", "1", 0.0)
-        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused, peers, unused)
+        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, peers, unused)
 
     async def request(self, verb: str, target: str, dry_run: bool = False) -> dict[str, Any]:
         return await self.node.request_control(verb, target, ROOT, "", dry_run)

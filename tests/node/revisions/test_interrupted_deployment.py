@@ -15,9 +15,9 @@ from yrnode.cli.status import format_text
 from yrnode.config import own_image
 from yrnode.deploy import lease
 from yrnode.deploy.containers.container_state import ContainerSpec, FoundContainer, HostContainers
-from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.incidents.situation import read_situation
+from yrnode.explain.status.serving_level import observe_serving
+from yrnode.features.notifications.situation import read_situation
 from yrnode.model.action import AcceptRequest
 from yrnode.model.cluster import REQUEST_MARK, Fence, OperatorCommand, OperatorRequest
 from yrnode.model.facts import Connection, ExpiredStop, NodeAbsence

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
 from tests.support.etcd import free_port
 from tests.support.waiting import until
-from yrnode.programs.datasystem import kv_benchmark
-from yrnode.programs.datasystem.kv_benchmark import (
+from yrnode.features.kv_check import kv_benchmark
+from yrnode.features.kv_check.kv_benchmark import (
     PREFIX,
     BenchmarkError,
     KvBenchmark,

@@ -21,7 +21,7 @@ class Loader(SourceFileLoader):
         for statement in tree.body:
             match statement:
                 case ast.Assign(targets=[ast.Name(name)]) if f"{fullname}.{name}" in missing:
-                    statement.value = ast.Constant(VALUES[f"{fullname}.{name}"])
+                    statement.value = ast.parse(repr(VALUES[f"{fullname}.{name}"]), mode="eval").body
                     missing.remove(f"{fullname}.{name}")
         if missing:
             raise ImportError(f"{fullname} does not define {', '.join(sorted(missing))}")

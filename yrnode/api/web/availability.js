@@ -7,7 +7,7 @@ const MIN_MARK_WIDTH = 2;  // so that a short outage is visible in a long window
 const MARK_HEIGHTS = {"serving": 8, "unknown": 8, "reduced": 18, "not-serving": 30};
 const INTERVAL_LEVELS = {"serving": "good", "unknown": "idle", "reduced": "warn", "not-serving": "bad"};
 
-/* For explain/availability/single_points.py. */
+/* For explain/status/single_points.py. */
 const SINGLE_POINTS_ZH = {
   "only-etcd": "{nodes} 故障后将无法自愈：etcd 只有这一个成员；请在 etcd.nodes 中列出三个节点。",
   "last-quorum": "{nodes} 中任一节点故障后将无法自愈：{down} 上的 etcd 已不可用；请将其恢复，或更换该节点。",

@@ -8,7 +8,7 @@ import os
 import socket
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +29,6 @@ from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background, deploy_watch
-from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import cache_key_sync, etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import start_address_checks
@@ -45,17 +44,15 @@ from yrnode.node.coordination.prefill_servers import (
     list_ready_prefill_servers,
     list_ready_servers,
 )
+from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureContext, FeatureSet
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.start_command import find_start_command
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.notifications.notifier import Notifier, WriteText
-from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.ranks import cache_epochs, key_caches
 from yrnode.node.ranks.feature_watch import FeatureWatch
-from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.reporting import access_log_watch, cache_access, detectors, traffic_watch
 from yrnode.node.reporting.good_starts import GoodStarts
@@ -102,7 +99,6 @@ from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecor
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.relay.protocol import access_log
-from yrnode.store.availability import HistoryStore
 from yrnode.store.connect import connect, load_credentials
 from yrnode.store.credentials import Credentials
 from yrnode.store.datasystem import DatasystemKeys
@@ -164,7 +160,7 @@ def build_node(
     stack: AsyncExitStack,
     *,
     restart_daemon: Callable[[], bool],
-    write_notification: WriteText,
+    feature_kinds: Sequence[type[DaemonFeature]],
 ) -> NodeHandle:
     """Build the node, and adopt the components that run. `stack` closes all parts, the last one first.
 
@@ -191,13 +187,18 @@ def build_node(
     named_keys = _build_key_sync(node, revisions, groups.registrar)
 
     certificates = list_certificate_files(cluster, state.node_name)
-    metrics = Metrics(state.node_name, version, lambda: state.create_snapshot(time.monotonic()), certificates)
+    features = FeatureSet(step_errors.catch)
+    metrics = Metrics(
+        state.node_name,
+        version,
+        lambda: state.create_snapshot(time.monotonic()),
+        certificates,
+        features.collect_metrics,
+    )
     routing = node.add_part(Routing(RouterAccess(library, http, groups.registrar.registration.secret), groups))
     checks = _create_check_context(node, http, etcd_monitor, metrics)
     runners = _build_runners(node, checks, metrics, routing, finder)
     _start_component_monitors(node, runners, etcd_monitor)
-    fault_injector = FaultInjector(state, events, lambda name: runners[name].instance)
-    stack.callback(fault_injector.cancel)
     _start_system_details(node)
     _start_ended_peers(node)
     _start_cache_keys(node)
@@ -226,14 +227,14 @@ def build_node(
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
         good_starts=node.add_part(GoodStarts(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
-        recorder=_start_recorder(node, groups.registrar),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, checks)),
         named_keys=named_keys,
+        features=features,
         errors=step_errors,
     )
-    notifier = node.add_part(
-        Notifier(state, events, lambda: library.current.cluster, node.directories.state_dir, write_notification)
-    )
+    state_dir = node.directories.state_dir
+    context = FeatureContext(state, state_dir, events, library, node.store, node.keys, groups.registrar, runners)
+    node.add_part(features).start(feature_kinds, context)
     startup_settings = layout.get_startup_settings(cluster, state.node_name)
     identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time(), startup_settings)
     etcd_recovery = EtcdRecovery(revisions, groups.cluster_sync, finder)
@@ -245,9 +246,7 @@ def build_node(
     )
     node.add_tasks(background.start_periodic_task("replicas", replicas.observe, replica_watch.PERIOD_S))
     log_watch = _start_access_log_watch(node)
-    return NodeHandle(
-        identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers, log_watch
-    )
+    return NodeHandle(identity, events, metrics, supervisor, features, etcd_recovery, peers, log_watch)
 
 
 def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack) -> _Node:
@@ -463,7 +462,6 @@ def _build_runners(
 
 def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: EtcdMonitor) -> None:
     directory_monitor = node.add_part(DirectoryMonitor(node.get_running_cluster, node.state, node.events))
-    node.add_part(ReadAhead(node.state))
     start_times = StartTimeHistory(node.directories.state_dir / START_TIMES_FILE)
     start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
     run_detectors = partial(detectors.run_detectors, node.state, node.events)
@@ -531,12 +529,3 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
         node.add_tasks(background.start_periodic_task("deployment", observe, deploy_watch.PERIOD_S))
     if revisions.check.revision and (context := validator.create_context(revisions.current)):
         _publish_facts(registrar, context)
-
-
-def _start_recorder(node: _Node, registrar: NodeRegistrar) -> AvailabilityRecorder:
-    history = HistoryStore(node.store, node.keys.availability)
-    recorder = node.add_part(
-        AvailabilityRecorder(node.state, history, node.directories.state_dir, registrar.publish_downtimes)
-    )
-    node.add_tasks(background.start_periodic_task("availability", recorder.synchronize, SYNC_PERIOD_S))
-    return recorder

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
-from yrnode.model.availability import Timeline
 from yrnode.model.cluster import OperatorCommand
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
@@ -22,12 +21,11 @@ from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import NodeTraffic, sum_open_requests
 from yrnode.model.traffic_check import RelayEvidence
+from yrnode.node.daemon.daemon_feature import FeatureSet
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.notifications.notifier import Notifier
 from yrnode.node.operator import operator_requests, restart_check
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
-from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
 from yrnode.node.operator.rollout_requests import RollbackRequest, RolloutStep, request_rollback, request_rollout
@@ -49,7 +47,7 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 if TYPE_CHECKING:
-    from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson, RecordedJson
+    from yrnode.interface.control import ControlImpactJson, DrainImpactJson, RecordedJson
     from yrnode.interface.etcd_recovery import EtcdRecoveryJson
     from yrnode.interface.keys import AddedKeyJson, KeyListJson, KeyPlanJson, RevokedKeyJson
     from yrnode.interface.revisions import AppliedJson, ComparisonJson, RevisionJson, RolloutPlanJson
@@ -71,8 +69,7 @@ class NodeHandle:
     events: EventLog
     metrics: Metrics
     supervisor: Supervisor
-    fault_injector: FaultInjector
-    notifier: Notifier
+    features: FeatureSet
     etcd_recovery: EtcdRecovery
     peer_traffic: PeerTraffic
     access_log: AccessLogWatch
@@ -116,14 +113,6 @@ class NodeHandle:
     def is_alive(self) -> bool:
         """Whether the reconcile loop is running."""
         return self.supervisor.is_alive()
-
-    async def refresh_availability(self) -> None:
-        """Read what other nodes have recorded."""
-        await self.supervisor.recorder.refresh()
-
-    def build_timeline(self) -> Timeline:
-        """Return the availability of the cluster, on this node's wall clock."""
-        return self.supervisor.recorder.build_timeline()
 
     def log_paths(self, name: str) -> list[Path]:
         """Return the log files of a component, oldest first, in a thread. Raises UsageError for an unknown name."""
@@ -305,16 +294,6 @@ class NodeHandle:
     async def compare_own_file(self) -> None:
         """Find out now whether this node's cluster file has changes that were not applied."""
         await self.supervisor.revisions.validator.compare_own_file()
-
-    async def request_drill(
-        self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
-    ) -> DrillImpactJson:
-        """Inject one of DRILLS into a component. The target of `daemon-kill` is `yrnode`."""
-        answer = await self.fault_injector.inject_fault(drill, target, requester, reason, dry_run)
-        if drill == "daemon-kill":
-            # The next daemon must find the event.
-            await asyncio.to_thread(self.events.flush)
-        return answer
 
     def _require_control(self) -> None:
         state = self.supervisor.node_state

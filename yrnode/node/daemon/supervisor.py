@@ -8,7 +8,6 @@ import random
 import time
 from dataclasses import dataclass, field
 
-from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.node_health import add_details
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.action import Action, ComponentAction
@@ -18,11 +17,11 @@ from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
-from yrnode.node.availability.recorder import AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.coordination.key_sync import KeySync
+from yrnode.node.daemon.daemon_feature import FeatureSet
 from yrnode.node.decisions import decide_actions
 from yrnode.node.operator.operator_requests import list_stop_requests
 from yrnode.node.reporting.good_starts import GoodStarts
@@ -66,11 +65,11 @@ class Supervisor:
     runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
-    recorder: AvailabilityRecorder
     starts: StartTracker
     good_starts: GoodStarts
     engines: EngineMonitors
     named_keys: KeySync
+    features: FeatureSet
     errors: StepErrors
 
     detached: bool = field(default=False, init=False)
@@ -189,7 +188,7 @@ class Supervisor:
     def _record_headline(self, snapshot: Snapshot) -> None:
         overview = build_overview(snapshot)
         self.groups.warnings.compare_headline(overview.headline)
-        self.recorder.add_observation(observe_serving(overview, snapshot), snapshot)
+        self.features.observe(overview, snapshot)
 
     def _perform_action(self, action: Action, now: float) -> bool:
         """Return whether the action was carried out. An error in one action does not affect the others."""

@@ -13,12 +13,15 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.memory import RetainedMemory
+from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
 from yrnode.model.units import MB
 from yrnode.policy.components import component
 
 RELEASE_MARGIN_S = 15.0
 """How long after the timeout of their clients ranks may still map the memory. Measured: up to 5 s."""
+RESERVE_SHARE = 0.1
+"""The share of all memory that is kept for the processes that are about to start."""
+MIN_RESERVE_BYTES = 1024**3
 
 
 def get_missing_bytes(worker: ComponentView) -> int:
@@ -89,3 +92,13 @@ def _list_holders(retained: Iterable[RetainedMemory]) -> str:
 
 def _to_mib(size: int) -> int:
     return max(0, size) // MB
+
+
+def compute_budget(memory: MemoryStatus, worker: MemoryRequirement | None, touched_bytes: int) -> int:
+    """Return how many bytes of weights may be resident. Those that already are count as free memory.
+
+    `touched_bytes`: of the worker's shared memory. The kernel reports the rest as free, unless it is in huge pages.
+    """
+    untouched_bytes = max(0, worker.size_bytes - touched_bytes) if worker and not worker.huge_pages else 0
+    reserve_bytes = max(MIN_RESERVE_BYTES, int(RESERVE_SHARE * memory.total_bytes))
+    return max(0, memory.free_bytes - untouched_bytes - reserve_bytes)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from yrnode.model.facts import ComponentView
 from yrnode.model.memory import MemoryRequirement, RetainedMemory
-from yrnode.policy.ranks.read_ahead import compute_budget
+from yrnode.policy.components.memory import compute_budget
 from yrnode.process import process_table
 from yrnode.process.cleanup import inventory
 from yrnode.process.launch import InstanceOwner

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from yrnode.config.layout import get_devices_per_part, list_node_servers
 from yrnode.model.standby import STANDBY_BYTES
-from yrnode.policy.ranks.read_ahead import compute_budget
+from yrnode.policy.components.memory import compute_budget
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec import memory
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python

@@ -34,8 +34,7 @@ from yrnode.model.check_params import (
 from yrnode.model.check_result import NOT_TESTED
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
-from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.model.weights import WeightSource
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort, WeightSource
 from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.process_check import build_process_check

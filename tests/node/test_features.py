@@ -1,0 +1,87 @@
+"""The supervision of a node depends on no feature."""
+
+import os
+import signal
+from contextlib import contextmanager
+
+import pytest
+
+from tests.api.fake_node_handle import snapshot
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
+from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureSet
+
+RANK = "rank/serve/0"
+
+
+class Unbuildable(DaemonFeature):
+    name = "unbuildable"
+
+    def __init__(self, context):
+        raise ValueError
+
+
+class Broken(DaemonFeature):
+    name = "broken"
+
+    def _fail(self, *_):
+        raise ValueError
+
+    observe = set_metrics = add_status = close = _fail
+
+
+class Counting(DaemonFeature):
+    name = "counting"
+    gauges = {"observed": ("", "How often it has observed.")}  # noqa: RUF012
+
+    def __init__(self, calls):
+        self._calls = calls
+
+    def observe(self, overview, snapshot):
+        self._calls.append("observe")
+
+    def set_metrics(self, families, snapshot):
+        families.set("observed", self._calls.count("observe"))
+
+    def add_status(self, status):
+        status["counting"] = True
+
+    async def close(self):
+        self._calls.append("close")
+
+
+async def test_an_error_of_a_feature_is_reported_and_affects_no_other():
+    calls, errors, status = [], [], {}
+
+    @contextmanager
+    def catch(step):
+        try:
+            yield
+        except ValueError:
+            errors.append(step)
+
+    features = FeatureSet(catch)
+    features.start([Unbuildable, Broken, Counting, Broken], calls)
+    features.observe(None, snapshot())
+    features.add_status(status)
+    (family,) = features.collect_metrics("n0", snapshot())
+    await features.close()
+    assert [(sample.name, sample.value) for sample in family.samples] == [("yrnode_observed", 1)]
+    assert (calls, status) == (["observe", "close"], {"counting": True})
+    assert errors == ["unbuildable", *["broken"] * 8]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.windows({"yrnode.cli.daemon.FEATURES": []})
+def test_a_daemon_without_features_restarts_a_killed_rank():
+    with yrnode(node_file(ranks=1)) as node:
+        node.wait_ready()
+        assert node.get("/availability")[0] == 404
+        assert "yrnode_notify_active" not in node.get("/metrics")[1]
+        killed = node.pids()[RANK]
+        os.kill(killed, signal.SIGKILL)
+        node.wait("a new rank", lambda: node.component(RANK).get("pid") not in (None, killed))
+        node.wait_ready()
+        assert node.status()["groups"]["serve"]["generation"] == 2
+        assert not node.find_events("reconcile-failed")

@@ -1,0 +1,1 @@
+"""Faults that an operator injects with `yrnode drill`."""

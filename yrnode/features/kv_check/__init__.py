@@ -1,0 +1,1 @@
+"""`yrnode kv-check`, which measures the external cache between two nodes."""

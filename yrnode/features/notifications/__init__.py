@@ -1,0 +1,1 @@
+"""Messages to chats and webhooks when the situation of the cluster changes."""

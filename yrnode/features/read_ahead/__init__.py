@@ -1,0 +1,1 @@
+"""Reading the weights into the page cache before vLLM loads them."""

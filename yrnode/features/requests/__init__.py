@@ -1,0 +1,1 @@
+"""`yrnode requests`, which searches the access logs and lists the open requests of the relays."""
