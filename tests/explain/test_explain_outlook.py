@@ -29,7 +29,7 @@ from yrnode.explain.incidents.advice import ADVICE
 from yrnode.explain.incidents.problems import list_problems
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import Fence, OperatorRequest
-from yrnode.model.escalation import Ladder
+from yrnode.model.escalation import Escalation
 from yrnode.model.facts import Connection, StartTimes, WriteRejection
 from yrnode.model.group import GroupState
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
@@ -111,8 +111,8 @@ def test_a_router_that_completes_nothing_routes_nothing_even_if_a_backend_is_mis
     desired = DesiredBackend(Desired.PRESENT, "")
     backends = {url: BackendStatus(Backend(url, "serve", ME, Role.REGULAR, url), desired, url == "a") for url in "ab"}
     s = replace(add_router(cluster(), "serve"), router=RouterStatus("vllm-router", "", backends))
-    for ladder, routed in ((Ladder(), ("serve",)), (Ladder(failing_since=99.0), ())):
-        assert node_health.build_health(replace(s, ladder=ladder)).routed_groups == routed
+    for escalation, routed in ((Escalation(), ("serve",)), (Escalation(failing_since=99.0), ())):
+        assert node_health.build_health(replace(s, escalation=escalation)).routed_groups == routed
 
 
 def test_without_etcd_nothing_outdated_is_shown() -> None:

@@ -98,10 +98,10 @@ async def test_a_rank_with_a_store_has_at_most_one_problem(examine, changes, rep
     assert (list_missing(causes), list_reasons(causes)) == (missing, ["unprotected"] * bool(missing))
 
 
-@pytest.mark.parametrize(("is_adopted", "remedy"), [(True, "yrnode restart a"), (False, f"yrnode logs {RANK}")])
-async def test_the_problem_has_its_command(examine, is_adopted, remedy):
+@pytest.mark.parametrize(("is_adopted", "advice"), [(True, "yrnode restart a"), (False, f"yrnode logs {RANK}")])
+async def test_the_problem_has_its_command(examine, is_adopted, advice):
     (cause,) = await examine(MOONCAKE, is_adopted=is_adopted)
-    assert cause.detail.endswith(remedy)
+    assert cause.detail.endswith(advice)
 
 
 async def test_a_rank_of_the_datasystem_without_the_plugin_still_lacks_its_breaker(examine):

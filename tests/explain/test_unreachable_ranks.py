@@ -6,7 +6,7 @@ import pytest
 
 from tests.policy.incident_snapshots import NO_ETCD, add_health, cluster, get_status
 from tests.policy.snapshots import ME
-from tests.policy.test_policy_ladder import REPLICAS, create_service, fail_test, settle
+from tests.policy.test_policy_escalation import REPLICAS, create_service, fail_test, settle
 from tests.policy.test_policy_replicas import BOTH, DRAINING, UP, add_green
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.explain.incidents.unreachable_ranks import detect_unreachable_ranks, update_unreachable_times
@@ -84,9 +84,9 @@ def test_an_outage_of_etcd_ends_the_problem_only_with_the_failure():
 
 
 @pytest.mark.parametrize(("groups", "restarts"), [(("pre",), True), (("pre", "dec"), False)])
-def test_no_remedy_restarts_what_the_router_cannot_reach(groups, restarts):
+def test_no_escalation_restarts_what_the_router_cannot_reach(groups, restarts):
     s = replace(create_service(REPLICAS), replica_failures=tuple(replace(SILENT, group=name) for name in groups))
-    assert bool(settle(fail_test(s, ranks_fail=1)).ladder.steps) is restarts
+    assert bool(settle(fail_test(s, ranks_fail=1)).escalation.steps) is restarts
 
 
 @pytest.mark.parametrize("is_published", [True, False])

@@ -83,7 +83,7 @@ def test_a_router_that_passes_nothing_on_is_restarted(tmp_path: Path) -> None:
         saved = node.home / "remedies.json"
         nodes.wait("a passed test", lambda: saved.exists() and check(node, "completion", "router")[0] == "ok", 120)
         (tmp_path / "hang").touch()
-        nodes.wait("the remedy", lambda: node.find_events("remedy-helped"), 240)
+        nodes.wait("the escalation", lambda: node.find_events("remedy-helped"), 240)
         assert nodes.pids("rank") == ranks
 
 

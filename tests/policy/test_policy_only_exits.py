@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.policy import test_policy_engine_recovery as recovery
-from tests.policy import test_policy_ladder as ladder
+from tests.policy import test_policy_escalation as escalation
 from tests.policy.incident_snapshots import cluster, get_status
 from tests.policy.snapshots import ACTS, DEATH, FAILING, RANKS, record, serve, snapshot, view
 from tests.policy.test_policy_wrong_answers import ON_TRIAL
@@ -78,9 +78,9 @@ def test_a_new_revision_does_not_pass_while_its_restart_is_withheld(create, fail
 
 
 @pytest.mark.parametrize(("direct", "target"), [({}, "router"), ({"ranks_fail": 1}, "dec")])
-def test_the_ladder_only_names_its_step(direct, target):
-    s = ladder.settle(ladder.fail_test(switch_on(ladder.create_service()), **direct))
-    assert (s.ladder.steps, list(find_withheld_restarts(s))) == ((), [target])
+def test_the_escalation_only_names_its_step(direct, target):
+    s = escalation.settle(escalation.fail_test(switch_on(escalation.create_service()), **direct))
+    assert (s.escalation.steps, list(find_withheld_restarts(s))) == ((), [target])
 
 
 @pytest.mark.parametrize("case", ["too many in a row", "attempt fails"])

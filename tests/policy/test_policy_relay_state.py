@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.policy.test_policy_ladder import (
+from tests.policy.test_policy_escalation import (
     REPLICAS,
     SPLIT,
     add_fault,
-    change_ladder,
+    change_escalation,
     create_service,
     set_group,
     set_router,
@@ -98,7 +98,7 @@ HEALTH = {
     "a replica restarts": (restart(EXITED), ["dec"], True),
     "prefill restarts": (replace(restart(EXITED), router_layout=SPLIT), [], False),
     "a faulty replica is in the router": (add_fault(SERVICE, "pre"), ["pre", "dec"], False),
-    "the test through the router fails": (change_ladder(SERVICE, failing_since=1.0), ["pre", "dec"], False),
+    "the test through the router fails": (change_escalation(SERVICE, failing_since=1.0), ["pre", "dec"], False),
     "the router restarts": (set_router(SERVICE, state=ComponentState.STARTING), [], False),
 }
 
@@ -140,7 +140,7 @@ STAGES = {
     "a ready rank is not added yet": (set_prefill_backend(DesiredBackend(Desired.PRESENT, ""), listed=False), True),
     "the daemon of a rank is away": (set_prefill_backend(UNDECIDED, listed=True), False),
     "the router's list is not known": (set_prefill_backend(UNDECIDED, listed=False, error="no answer"), False),
-    "the test through the router fails": (change_ladder(SERVICE, failing_since=1.0), False),
+    "the test through the router fails": (change_escalation(SERVICE, failing_since=1.0), False),
 }
 
 

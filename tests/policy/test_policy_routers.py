@@ -1,4 +1,4 @@
-"""Several routers: the headline, the remedies, a drain of a router's node, and which node may hold the address."""
+"""Several routers: the headline, the escalation, a drain of a router's node, and which node may hold the address."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.policy.incident_snapshots import add_health, change_cluster, cluster, get_status, lose
 from tests.policy.snapshots import ME, view
-from tests.policy.test_policy_ladder import SPLIT, carry_out, create_service, fail_test, settle
+from tests.policy.test_policy_escalation import SPLIT, carry_out, create_service, fail_test, settle
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import OperatorRequest
@@ -99,11 +99,11 @@ def test_groups_restart_only_if_all_routers_fail_and_by_one_node(
     s = report(create_service(replace(SPLIT, nodes=nodes)), "n1", routed, state)
     for count in range(6):
         s = settle(fail_test(s))
-        if len(s.ladder.steps) <= count:
+        if len(s.escalation.steps) <= count:
             break
         s = carry_out(s)
-    assert [step.remedy.value for step in s.ladder.steps] == expected
-    assert s.ladder.is_exhausted == (len(expected) > 1)
+    assert [step.remedy.value for step in s.escalation.steps] == expected
+    assert s.escalation.is_exhausted == (len(expected) > 1)
 
 
 DRAINED = {"operator_requests": {ME: DRAIN}}

@@ -4,7 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from tests.policy.test_policy_ladder import SPLIT, add_fault, create_service, fail_test, set_group, set_result, settle
+from tests.policy.test_policy_escalation import (
+    SPLIT,
+    add_fault,
+    create_service,
+    fail_test,
+    set_group,
+    set_result,
+    settle,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.group import Phase, PhaseReport
@@ -31,7 +39,7 @@ def pass_test(s):
 
 
 def list_steps(s):
-    return ["+".join(step.generations) for step in s.ladder.steps]
+    return ["+".join(step.generations) for step in s.escalation.steps]
 
 
 def test_each_model_is_tested_at_the_groups_that_respond():
@@ -40,7 +48,7 @@ def test_each_model_is_tested_at_the_groups_that_respond():
 
 def test_a_response_of_the_other_model_does_not_end_the_escalation():
     s = settle(fail_test(create_two_models(), ranks_fail=1))
-    assert (list_steps(s), s.ladder.detail) == (["dec"], "dec: HTTP 500")
+    assert (list_steps(s), s.escalation.detail) == (["dec"], "dec: HTTP 500")
     s = set_group(s, "dec", 2, Phase.STARTING)
     s = settle(set_result(s, CheckStatus.OK, route=list_routes(s)[0].generation))
     s = settle(fail_test(set_group(s, "dec", 2), ranks_fail=1))
@@ -50,7 +58,7 @@ def test_a_response_of_the_other_model_does_not_end_the_escalation():
 def test_the_ordinary_model_is_restarted_alone():
     s = pass_test(set_group(create_two_models(), "dec", 2, Phase.STARTING))
     s = settle(fail_test(s, ranks_fail=1))
-    assert [(step.remedy.value, step.generations) for step in s.ladder.steps] == [("groups", {"small": 1})]
+    assert [(step.remedy.value, step.generations) for step in s.escalation.steps] == [("groups", {"small": 1})]
 
 
 @pytest.mark.parametrize(("revision", "expected"), [("1-a", ["pre"]), ("2-b", [])])

@@ -16,7 +16,7 @@ from yrnode.deploy.plan import replacement_status
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
-from yrnode.model.escalation import Ladder, Remedy, Step
+from yrnode.model.escalation import Escalation, EscalationLevel, EscalationStep
 from yrnode.model.incident import NodeFaults, RankFault
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rollout_target import RolloutProgress
@@ -122,7 +122,7 @@ def create_silent_rank(name: str, message: str = "gives no responses"):
 
 HOST_FAULT = add_shown_problem(snapshot(node_checks={"host": FAILING}), Reason.HOST_FAULT, "")
 SILENT = Cause(Reason.NOT_ANSWERING, "gives no responses", "", RANKS[0], "n0")
-RESTARTED_ROUTER = Ladder(steps=(Step(Remedy.ROUTER, Cause(Reason.SERVICE_FAILED, "")),))
+RESTARTED_ROUTER = Escalation(steps=(EscalationStep(EscalationLevel.ROUTER, Cause(Reason.SERVICE_FAILED, "")),))
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ RESTARTED_ROUTER = Ladder(steps=(Step(Remedy.ROUTER, Cause(Reason.SERVICE_FAILED
     [
         (snapshot(), NodeFaults()),
         (snapshot(view("router", checks={"observes": FAILING})), NodeFaults(is_router_impaired=True)),
-        (snapshot(ladder=RESTARTED_ROUTER), NodeFaults(is_service_failing=True)),
+        (snapshot(escalation=RESTARTED_ROUTER), NodeFaults(is_service_failing=True)),
         (HOST_FAULT, NodeFaults(is_host_faulty=True)),
         (snapshot(create_silent_rank(RANKS[0])), NodeFaults(ranks=(RankFault("serve", SILENT),))),
     ],

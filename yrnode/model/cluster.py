@@ -8,7 +8,7 @@ from enum import Enum
 
 from yrnode.model.availability import Downtime
 from yrnode.model.cache_keys import CacheKeys
-from yrnode.model.escalation import LadderReport
+from yrnode.model.escalation import EscalationReport
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
@@ -129,7 +129,7 @@ class NodeRegistration:
     hostname: Name = ""
     health: NodeHealth = field(default_factory=NodeHealth)
     clock_changes: Count = 0
-    ladder: LadderReport = field(default_factory=LadderReport)
+    ladder: EscalationReport = field(default_factory=EscalationReport)
     secret: Name = field(default="", repr=False)
     """With this credential the daemon administers the routers of other nodes."""
     downtimes: tuple[Downtime, ...] = ()

@@ -1,4 +1,4 @@
-"""The ladder of remedies for requests that fail although no rank reports a fault (`policy/routing/escalation.py`)."""
+"""The escalation for requests that fail although no rank reports a fault (`policy/routing/escalation.py`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Name, Text, WallTime
 
 
-class Remedy(OpenEnum):
+class EscalationLevel(OpenEnum):
     """What is restarted, in the order of the cost."""
 
     ROUTER = "router"
@@ -20,49 +20,50 @@ class Remedy(OpenEnum):
 
 
 @dataclass(frozen=True)
-class Step:
-    """One remedy, and what it ends: the `generations` of groups, or the `instance` of the router.
+class EscalationStep:
+    """One restart, and what it ends: the `generations` of groups, or the `instance` of the router.
 
     No later generation or instance matches, so each restarts once, however often the step is read.
     """
 
-    remedy: Remedy
+    remedy: EscalationLevel
+    """The level. The field keeps its stored name."""
     cause: Cause
     generations: Mapping[Name, Count] = field(default_factory=dict)
     instance: Name = ""
 
 
 @dataclass(frozen=True)
-class Ladder:
+class Escalation:
     """What the router's node saves.
 
     `passed_with`: the revision of the router and of each group when its test was last answered. `began_at`:
-    the last time that a first step was taken. `helped`: the remedy that has last ended a failure.
+    the last time that a first step was taken. `helped`: the level that has last ended a failure.
 
     Of the present failure: `failing_since`, 0 without one; `detail`, what the test has shown; `steps`, oldest first;
-    `is_exhausted`, if no remedy is left.
+    `is_exhausted`, if no level is left.
     """
 
     passed_with: Mapping[Name, Name] = field(default_factory=dict)
     began_at: WallTime = 0.0
-    helped: Remedy | None = None
+    helped: EscalationLevel | None = None
     failing_since: WallTime = 0.0
     detail: Text = ""
-    steps: tuple[Step, ...] = ()
+    steps: tuple[EscalationStep, ...] = ()
     is_exhausted: bool = False
 
     @property
-    def tried(self) -> tuple[Remedy, ...]:
+    def tried(self) -> tuple[EscalationLevel, ...]:
         return tuple(step.remedy for step in self.steps)
 
 
 @dataclass(frozen=True)
-class LadderReport:
+class EscalationReport:
     """What a node publishes. `answering_groups`: its ranks of these groups have just answered a client. `step`: the
     latest one, from the router's node."""
 
     answering_groups: tuple[Name, ...] = ()
-    step: Step | None = None
+    step: EscalationStep | None = None
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, Chec
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
 from yrnode.model.collapse import Collapse
 from yrnode.model.engine_recovery import EnginePoll
-from yrnode.model.escalation import Ladder
+from yrnode.model.escalation import Escalation
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
@@ -428,9 +428,9 @@ class FactView:
     """The backends to which this node's relay may send new requests. None until this daemon can know them."""
     # ReplicaProbes
     replica_failures: tuple[ReplicaFailure, ...] = ()
-    # Remedies, and `restore_node`
-    ladder: Ladder = field(default_factory=Ladder)
-    """The remedies for failing requests. Only on the router's node."""
+    # The escalation, and `restore_node`
+    escalation: Escalation = field(default_factory=Escalation)
+    """The escalation for failing requests. Only on the router's node."""
     # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""

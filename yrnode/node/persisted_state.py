@@ -1,4 +1,4 @@
-"""State that outlives the daemon: group records, operators' requests, which data etcd had, remedies, named keys.
+"""State that outlives the daemon: group records, operators' requests, which data etcd had, escalation, named keys.
 
 A group record is saved before this node reports that it is clean or starts a member. Stops and operators' requests
 do not wait for that: a disk that is full or does not answer must not prevent a stop.
@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
-from yrnode.model.escalation import Ladder
+from yrnode.model.escalation import Escalation
 from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
@@ -27,7 +27,7 @@ from yrnode.store.saved_file import SavedFile
 
 ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"
-LADDER_FILE = "remedies.json"
+ESCALATION_FILE = "remedies.json"
 BACKENDS_FILE = "router-backends.json"
 NAMED_KEYS_FILE = "named-keys.json"
 GROUPS_DIR = "groups"
@@ -145,11 +145,11 @@ class PersistedState:
                 self.unreadable_files.append(f"{self._dir / REQUESTS_FILE}: request for {target} ignored: {e}")
         return stopped, requests
 
-    def save_ladder(self, ladder: Ladder) -> Future[None]:
-        return self._write(self._dir / LADDER_FILE, ladder)
+    def save_escalation(self, escalation: Escalation) -> Future[None]:
+        return self._write(self._dir / ESCALATION_FILE, escalation)
 
-    def load_ladder(self) -> Ladder:
-        return self._read(self._dir / LADDER_FILE, Ladder) or Ladder()
+    def load_escalation(self) -> Escalation:
+        return self._read(self._dir / ESCALATION_FILE, Escalation) or Escalation()
 
     def save_backends(self, urls: frozenset[str]) -> Future[None]:
         return self._write(self._dir / BACKENDS_FILE, _SavedBackends(tuple(sorted(urls))))

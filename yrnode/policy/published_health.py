@@ -289,11 +289,11 @@ def _find_waiting_engines(facts: Facts) -> Iterator[Problem]:
 
 
 def _find_failed_service(facts: Facts) -> Iterator[Problem]:
-    """Yield a problem while requests through the router fail, or a remedy for that is under way.
+    """Yield a problem while requests through the router fail, or an escalation for that is under way.
 
-    It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy.
+    It names no culprit. While a group is not ready, that explains the failure, unless the escalation restarts it.
     """
-    state = facts.ladder
+    state = facts.escalation
     is_down = _is_service_down(facts)
     if is_down or (state.steps and ROUTER in facts.components):
         since = NodeTime(facts.node_name, state.failing_since)
@@ -303,7 +303,7 @@ def _find_failed_service(facts: Facts) -> Iterator[Problem]:
 
 def _is_service_down(facts: Facts) -> bool:
     """Whether the router has enough groups, but its test has not passed since it failed."""
-    return bool(facts.ladder.failing_since) and find_route(facts) is not None
+    return bool(facts.escalation.failing_since) and find_route(facts) is not None
 
 
 def list_routed_groups(facts: Facts) -> tuple[str, ...] | None:
@@ -322,10 +322,10 @@ def list_routed_groups(facts: Facts) -> tuple[str, ...] | None:
 def _awaits_first_test(router: ComponentView, facts: Facts) -> bool:
     """Whether the router has just become ready, and its first test is pending.
 
-    A fault right after the first SERVING gets a remedy only if the test has passed by then.
+    A fault right after the first SERVING starts an escalation only if the test has passed by then.
     """
     history = router.checks.get(escalation.COMPLETION_CHECK)
-    if history is None or history.passed or history.consecutive_failures or facts.ladder.passed_with:
+    if history is None or history.passed or history.consecutive_failures or facts.escalation.passed_with:
         return False
     return facts.now - (router.ready_at or 0.0) < FIRST_TEST_S
 

@@ -24,7 +24,7 @@ def find_withheld_restarts(facts: Facts) -> dict[str, Cause]:
         return {}
     usual = replace(facts, settings=replace(facts.settings, only_exits=False))
     found: dict[str, Cause] = {}
-    for target, cause in (*_list_failures(facts, usual), *_list_remedies(usual)):
+    for target, cause in (*_list_failures(facts, usual), *_list_escalation_steps(usual)):
         message = f"would be restarted without restarts.only_exits: {cause.describe(target)}"
         found.setdefault(target, Cause(Reason.RESTART_WITHHELD, message, cause.detail, target))
     return found
@@ -48,6 +48,6 @@ def _find_group_failure(group: GroupView, facts: Facts) -> Cause | None:
     return step if isinstance(step, Cause) else None
 
 
-def _list_remedies(usual: Facts) -> Iterator[tuple[str, Cause]]:
+def _list_escalation_steps(usual: Facts) -> Iterator[tuple[str, Cause]]:
     for step in escalation.preview_steps(usual):
         yield from ((target, step.cause) for target in step.generations or (ROUTER,))

@@ -11,7 +11,7 @@ from yrnode.explain.availability.downtimes import LastRecord
 from yrnode.model.availability import History
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import OperatorRequest
-from yrnode.model.escalation import Ladder
+from yrnode.model.escalation import Escalation
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.group import GroupRecord
 from yrnode.model.revision import CurrentRevision, Revision
@@ -35,7 +35,7 @@ FILE_TYPES = {
     "groups": persisted_state._SavedGroup,
     "operator-requests.json": persisted_state._SavedRequests,
     "rank-starts.json": StartsByRank,
-    "remedies.json": Ladder,
+    "remedies.json": Escalation,
     "revisions": Revision,
     "revisions.json": SavedRevisions,
     "router-backends.json": persisted_state._SavedBackends,

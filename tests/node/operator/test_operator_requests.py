@@ -26,7 +26,7 @@ from yrnode.model.cluster import (
     RestartRequest,
 )
 from yrnode.model.errors import RequestRejected, UsageError
-from yrnode.model.escalation import Ladder, LadderReport, Remedy, Step
+from yrnode.model.escalation import Escalation, EscalationLevel, EscalationReport, EscalationStep
 from yrnode.model.facts import Connection, NodeAbsence
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
@@ -34,7 +34,7 @@ from yrnode.model.routing import Desired
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.operator_requests import apply_request
-from yrnode.node.persisted_state import LADDER_FILE, PersistedState
+from yrnode.node.persisted_state import ESCALATION_FILE, PersistedState
 from yrnode.node.reporting.peer_traffic import PeerTraffic
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
@@ -179,21 +179,21 @@ async def test_a_request_that_cannot_be_saved_applies_and_is_saved_later(
     assert (await lab.request("start", "worker"))["save_error"] == ""
 
 
-async def test_a_remedy_is_published_only_after_it_is_saved(
+async def test_an_escalation_step_is_published_only_after_it_is_saved(
     lab: RequestedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    step = Step(Remedy.ROUTER, DEATH)
-    changes = iter([Change(Ladder(steps=(step,)))])
-    reports: list[LadderReport] = []
+    step = EscalationStep(EscalationLevel.ROUTER, DEATH)
+    changes = iter([Change(Escalation(steps=(step,)))])
+    reports: list[EscalationReport] = []
     monkeypatch.setattr(routing, "decide_change", lambda snapshot: next(changes, None))
-    monkeypatch.setattr(lab.groups.registrar, "publish_ladder", reports.append, raising=False)
-    blocker = tmp_path / "state" / LADDER_FILE
+    monkeypatch.setattr(lab.groups.registrar, "publish_escalation", reports.append, raising=False)
+    blocker = tmp_path / "state" / ESCALATION_FILE
     blocker.mkdir(parents=True)
     snapshot = replace(lab.node_state.create_snapshot(0.0), components={"router": view("router")}, groups={})
-    ladder = routing.Remedies(lab.groups)
+    tracker = routing.EscalationTracker(lab.groups)
 
-    def publish() -> Step | None:
-        ladder.follow_test(snapshot)
+    def publish() -> EscalationStep | None:
+        tracker.follow_test(snapshot)
         return reports[-1].step
 
     assert publish() is None

@@ -11,7 +11,7 @@ from tests.policy.incident_snapshots import add_health, get_status
 from yrnode.config.layout import list_backends
 from yrnode.explain.availability.present_roles import list_single_points
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.model.escalation import Ladder
+from yrnode.model.escalation import Escalation
 from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
@@ -58,8 +58,8 @@ def fail_groups(node: TwoRevisions, failed: str) -> Snapshot:
     routed = tuple(name for name in s.router_layout.groups if name not in failed)
     present = DesiredBackend(Desired.PRESENT, "")
     backends = {b.url: BackendStatus(b, present, b.group in routed) for b in list_backends(node.loaded[0].cluster)}
-    tested = Ladder(passed_with={"router": node.old})
-    s = replace(s, cluster=cluster, router=RouterStatus("vllm-router", "", backends), ladder=tested)
+    tested = Escalation(passed_with={"router": node.old})
+    s = replace(s, cluster=cluster, router=RouterStatus("vllm-router", "", backends), escalation=tested)
     return add_health(s, "a", routed_groups=routed)
 
 

@@ -60,7 +60,7 @@ const ZH = {
   // events of the router
   "backend-added": "已加入路由", "backend-removed": "已移出路由", "rank-deregistered": "已从路由注销",
   "deregistration-failed": "从路由注销失败",
-  // the ladder of remedies
+  // the escalation
   "remedy-started": "尝试修复",
   "remedy-helped": "已恢复", "remedies-exhausted": "需要人工处理",
   // events of notifications

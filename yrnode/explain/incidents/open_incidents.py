@@ -84,7 +84,7 @@ def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str
     for name, component in snapshot.components.items():
         incident = snapshot.component_incidents.get(name)
         fault = component.last_fault
-        is_untested = name == ROUTER and incident is not None and snapshot.ladder.failing_since
+        is_untested = name == ROUTER and incident is not None and snapshot.escalation.failing_since
         is_over = component.state is ComponentState.READY and not is_untested
         if component.spec.group or not component.should_run or is_over:
             continue

@@ -36,8 +36,8 @@ def _has_several_keys(rank: ComponentView, snapshot: Snapshot) -> bool:
 
 
 def _explain_rank(group: str, rank: ComponentView) -> Cause:
-    remedy = f"it was started before an upgrade, or vLLM has not loaded yrnode's plug-in; run: yrnode restart {group}"
-    return Cause(Reason.SHARED_CACHE, _MESSAGE, remedy, rank.name)
+    advice = f"it was started before an upgrade, or vLLM has not loaded yrnode's plug-in; run: yrnode restart {group}"
+    return Cause(Reason.SHARED_CACHE, _MESSAGE, advice, rank.name)
 
 
 def _detect_outdated_relay(snapshot: Snapshot) -> dict[str, Cause]:
@@ -50,5 +50,5 @@ def _detect_outdated_relay(snapshot: Snapshot) -> dict[str, Cause]:
     if (router.is_relay and not router.decode) or all(len(keys) < 2 for keys in running.api_keys.values()):
         return {}
     name = ROUTER if router.is_relay else RELAY
-    remedy = f"it was started before an upgrade; run: yrnode restart {name} --node {snapshot.node_name}"
-    return {name: Cause(Reason.SHARED_CACHE, _MESSAGE, remedy, name)}
+    advice = f"it was started before an upgrade; run: yrnode restart {name} --node {snapshot.node_name}"
+    return {name: Cause(Reason.SHARED_CACHE, _MESSAGE, advice, name)}

@@ -29,10 +29,10 @@ def _explain_missing(rank: ComponentView, missing: MissingProtections, snapshot:
     group = rank.restart_unit
     message = f"runs without {' and '.join(protection.value for protection in missing.protections)}"
     if missing.is_adopted:
-        remedy = f"it was started before an upgrade; run: yrnode restart {group}"
+        advice = f"it was started before an upgrade; run: yrnode restart {group}"
     else:
-        remedy = f"vLLM has not loaded yrnode's plug-in; for the cause: yrnode logs {rank.name}"
+        advice = f"vLLM has not loaded yrnode's plug-in; for the cause: yrnode logs {rank.name}"
     lacks_keys = Protection.OWN_KEYS in missing.protections and group in snapshot.group_layouts
     if lacks_keys and (collisions := find_key_collisions(group, snapshot.group_layouts)):
-        return Cause(Reason.KEY_COLLISION, f"{message}, and {describe_key_collisions(collisions)}", remedy, rank.name)
-    return Cause(Reason.UNPROTECTED, message, remedy, rank.name)
+        return Cause(Reason.KEY_COLLISION, f"{message}, and {describe_key_collisions(collisions)}", advice, rank.name)
+    return Cause(Reason.UNPROTECTED, message, advice, rank.name)

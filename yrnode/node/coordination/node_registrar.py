@@ -22,7 +22,7 @@ from yrnode.model.availability import Downtime
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import NodeRegistration
-from yrnode.model.escalation import LadderReport
+from yrnode.model.escalation import EscalationReport
 from yrnode.model.event import EventType
 from yrnode.model.incident import NodeHealth
 from yrnode.model.replacement import Shutdown
@@ -114,7 +114,7 @@ class NodeRegistrar:
             self.registration = replace(self.registration, relay_keys=digest)
             self.publish()
 
-    def publish_ladder(self, report: LadderReport) -> None:
+    def publish_escalation(self, report: EscalationReport) -> None:
         if report != self.registration.ladder:
             self.registration = replace(self.registration, ladder=report)
             self.publish()

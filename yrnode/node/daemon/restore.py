@@ -30,7 +30,7 @@ log = logging.getLogger("yrnode.node")
 
 def restore_node(node_state: NodeState, persisted_state: PersistedState, runners: Runners, events: EventLog) -> None:
     """Adopt the running components and load the saved state, once, before the first reconcile."""
-    node_state.ladder = persisted_state.load_ladder()
+    node_state.escalation = persisted_state.load_escalation()
     node_state.known_backends = persisted_state.load_backends()
     for name, runner in runners.items():
         problems = _adopt_component(node_state, runner)

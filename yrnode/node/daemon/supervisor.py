@@ -162,7 +162,7 @@ class Supervisor:
             keepalived = self.runners.get(KEEPALIVED)
             self.routing.address.follow_router(snapshot, keepalived.instance if keepalived else None)
         with catch("remedies"):
-            self.routing.remedies.follow_test(snapshot)
+            self.routing.escalation.follow_test(snapshot)
         with catch("polls of engines"):
             self.engines.follow_groups(snapshot)
         with catch("start phases"):

@@ -12,7 +12,7 @@ import time
 from concurrent.futures import Future
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.escalation import LadderReport
+from yrnode.model.escalation import EscalationReport
 from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView
 from yrnode.model.layout import ROUTER
@@ -34,12 +34,12 @@ log = logging.getLogger("yrnode.node")
 
 DEREGISTRATION_TIMEOUT_S = 2.0
 """The longest that the stop of a rank is delayed by the router."""
-REMEDY_TARGET = "service"
-"""The target of the events about remedies."""
+ESCALATION_TARGET = "service"
+"""The target of the events about an escalation."""
 
 
-class Remedies:
-    """Keeps the state of the ladder of remedies (`policy/routing/escalation.py`), and publishes this node's part."""
+class EscalationTracker:
+    """Keeps the state of the escalation (`policy/routing/escalation.py`), and publishes this node's part."""
 
     def __init__(self, groups: GroupCoordinator) -> None:
         self._groups = groups
@@ -47,26 +47,26 @@ class Remedies:
         self._save: Future[None] | None = None
 
     def follow_test(self, snapshot: Snapshot) -> None:
-        """Take the next step of the ladder if one is due, and publish it once it is saved.
+        """Take the next step of the escalation if one is due, and publish it once it is saved.
 
         Each reconcile calls this.
         """
         state = self._node_state
         if change := decide_change(snapshot):
-            state.ladder = change.ladder
+            state.escalation = change.escalation
             self._start_save()
             if change.event is not None:
-                self._groups.events.emit(REMEDY_TARGET, *change.event)
+                self._groups.events.emit(ESCALATION_TARGET, *change.event)
         # A step that is not saved could be repeated by the next daemon.
         is_saved = self._save is None or (self._save.done() and self._save.exception() is None)
-        steps = state.ladder.steps if ROUTER in snapshot.components and is_saved else ()
-        report = LadderReport(list_answering_groups(snapshot), steps[-1] if steps else None)
-        self._groups.registrar.publish_ladder(report)
+        steps = state.escalation.steps if ROUTER in snapshot.components and is_saved else ()
+        report = EscalationReport(list_answering_groups(snapshot), steps[-1] if steps else None)
+        self._groups.registrar.publish_escalation(report)
 
     def _start_save(self) -> None:
-        self._save = self._groups.persisted_state.save_ladder(self._node_state.ladder)
+        self._save = self._groups.persisted_state.save_escalation(self._node_state.escalation)
         problem = "cannot save the state of the remedies: {}; retrying"
-        self._groups.follow_save(REMEDY_TARGET, self._save, problem, self._start_save)
+        self._groups.follow_save(ESCALATION_TARGET, self._save, problem, self._start_save)
 
 
 class Routing:
@@ -79,7 +79,7 @@ class Routing:
         self._groups = groups
         self._saved_backends = self._node_state.known_backends
         self.draining = Draining(access, groups)
-        self.remedies = Remedies(groups)
+        self.escalation = EscalationTracker(groups)
         self.address = SharedAddress(groups.node_state)
         self._tasks: set[asyncio.Task[None]] = set()
         self._reconciler: RouterReconciler | None = None

@@ -1,9 +1,9 @@
-"""Find the restart that the latest step of the ladder requests. Every node reads it from etcd, also the router's."""
+"""Find the restart that the latest escalation step requests. Every node reads it from etcd, also the router's."""
 
 from __future__ import annotations
 
 from yrnode.model.cause import Cause
-from yrnode.model.escalation import Step
+from yrnode.model.escalation import EscalationStep
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.layout import ROUTER
 from yrnode.policy.components.routers import list_present_routers
@@ -19,7 +19,7 @@ def find_component_restart(component: ComponentView, facts: Facts) -> Cause | No
     return next((step.cause for step in steps if step.instance and step.instance == component.instance), None)
 
 
-def _list_published_steps(facts: Facts) -> list[Step]:
+def _list_published_steps(facts: Facts) -> list[EscalationStep]:
     if facts.settings.only_exits:
         # A step may be older than the setting.
         return []

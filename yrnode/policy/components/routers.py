@@ -126,7 +126,7 @@ def choose_stop_grace_s(component: ComponentView, facts: Facts) -> float:
     return FINISH_REQUESTS_S if rollout is None else max(usual_s, rollout.drain_s)
 
 
-def leads_remedies(facts: Facts) -> bool:
+def leads_escalation(facts: Facts) -> bool:
     """Whether this node may restart groups and the cache because requests through its router fail.
 
     That takes a failure of all routers, and only the first one that is tested decides.

@@ -188,7 +188,7 @@ def _supervise_group(group: GroupView, facts: Facts) -> WriteRecords | None:
 
 
 def _check_running_group(group: GroupView, facts: Facts) -> WriteRecords | None:
-    """Restart the group if it has failed, should stop or must restart with its worker or as a remedy."""
+    """Restart the group if it has failed, should stop or must restart with its worker or in an escalation."""
     if moved := replacements.find_restart_cause(group, facts):
         return _restart_group(group, moved, facts, failures=group.record.failures)
     if facts.node_name in group.record.recovery.vacated_nodes:

@@ -59,8 +59,8 @@ def _list_model_warnings(plan: RolloutPlan, facts: Facts) -> Iterator[str]:
     new = facts.revisions.get_layout(current, name)
     if old is None or new is None:
         return
-    if plan.has_outage and name in facts.router_layout.replicas and (remedy := _describe_remedy(name, facts)):
-        yield f"to avoid the outage, {remedy}"
+    if plan.has_outage and name in facts.router_layout.replicas and (advice := _describe_advice(name, facts)):
+        yield f"to avoid the outage, {advice}"
         if not new.has_fixed_seed and needs_new_seed(name, current, facts):
             yield "or run yrnode apply again, which chooses a new PYTHONHASHSEED unless bin.vllm names it"
     for other, settings in find_shared_keys(name, facts).items():
@@ -81,7 +81,7 @@ def _find_unchanged_peer(name: str, old: GroupLayout, new: GroupLayout, facts: F
     return next((peer for peer in keeping if not (new.hands_off and are_two_versions(name, peer, layouts))), "")
 
 
-def _describe_remedy(name: str, facts: Facts) -> str:
+def _describe_advice(name: str, facts: Facts) -> str:
     current = facts.revisions.current
     new = facts.revisions.get_layout(current, name)
     if new is None or not describe_block_change(name, facts.group_layouts[name], current, facts):

@@ -1,4 +1,4 @@
-"""Decide which remedy to try while requests through the router fail, although no rank reports a fault.
+"""Decide what to restart while requests through the router fail, although no rank reports a fault.
 
 Only a router's node decides. Of several, each may restart its own router, and only one anything else.
 Example: after a restart of prefill, decode fails every KV transfer.
@@ -8,7 +8,7 @@ Example: after a restart of prefill, decode fails every KV transfer.
     fails again               not possible     2: restart decode
     is answered                                the end; the next failure begins with decode
 
-A step is saved, and then published in the node's key, from which the nodes carry it out (`remedy_steps.py`).
+A step is saved, and then published in the node's key, from which the nodes carry it out (`escalation_steps.py`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckStatus, Measurements
-from yrnode.model.escalation import Ladder, Remedy, RequestRoute, Step
+from yrnode.model.escalation import Escalation, EscalationLevel, EscalationStep, RequestRoute
 from yrnode.model.event import EventType
 from yrnode.model.facts import Facts
 from yrnode.model.layout import CACHE_GROUP, ROUTER
@@ -47,19 +47,19 @@ _START_FAILURES = (Reason.START_FAILED, Reason.START_TIMEOUT)
 class Change:
     """The next state, and the event that reports it, if any."""
 
-    ladder: Ladder
+    escalation: Escalation
     event: tuple[EventType, Cause] | None = None
 
 
 def decide_change(facts: Facts) -> Change | None:
-    """Return the next state of the ladder, or None if it stays."""
-    ladder = facts.ladder
+    """Return the next state of the escalation, or None if it stays."""
+    escalation = facts.escalation
     route = routes.find_route(facts)
     if facts.shutting_down or _get_check(facts) is None:
         return None
     result = _get_history(facts).last_result
     if result.measurements.get("refused") or is_refuted(facts):
-        change: Change | None = Change(_end_failure(ladder))
+        change: Change | None = Change(_end_failure(escalation))
     elif prefill_restart := _follow_failed_start(facts):
         change = prefill_restart
     elif route is None or result.measurements.get("route") != route.generation:
@@ -69,19 +69,19 @@ def decide_change(facts: Facts) -> Change | None:
     elif result.status is CheckStatus.FAIL and result.measurements.get("confirmed"):
         tested = f"{', '.join(route.answering)}: " if facts.router_layout.models else ""
         failing = _record_failure(tested + result.detail, facts)
-        change = Change(failing) if failing != ladder else _climb(route, result.measurements, facts)
+        change = Change(failing) if failing != escalation else _choose_step(route, result.measurements, facts)
     else:
         change = None
-    return change if change is not None and change.ladder != ladder else None
+    return change if change is not None and change.escalation != escalation else None
 
 
-def preview_steps(facts: Facts) -> tuple[Step, ...]:
+def preview_steps(facts: Facts) -> tuple[EscalationStep, ...]:
     """Return the step that is due, if any."""
     change = decide_change(facts)
     if change is not None and change.event is None:
         # A new detail of the failure is recorded first.
-        change = decide_change(replace(facts, ladder=change.ladder))
-    return change.ladder.steps[len(facts.ladder.steps) :] if change else ()
+        change = decide_change(replace(facts, escalation=change.escalation))
+    return change.escalation.steps[len(facts.escalation.steps) :] if change else ()
 
 
 def is_refuted(facts: Facts) -> bool:
@@ -93,44 +93,44 @@ def is_refuted(facts: Facts) -> bool:
     return bool(history.consecutive_failures) and facts.now - history.failing_since >= CLIENT_WINDOW_S
 
 
-def _record_failure(detail: str, facts: Facts) -> Ladder:
-    since = facts.ladder.failing_since or _get_wall_time(facts)
-    return replace(facts.ladder, failing_since=since, detail=detail)
+def _record_failure(detail: str, facts: Facts) -> Escalation:
+    since = facts.escalation.failing_since or _get_wall_time(facts)
+    return replace(facts.escalation, failing_since=since, detail=detail)
 
 
-def _end_failure(ladder: Ladder) -> Ladder:
-    return replace(ladder, failing_since=0.0, detail="", steps=(), is_exhausted=False)
+def _end_failure(escalation: Escalation) -> Escalation:
+    return replace(escalation, failing_since=0.0, detail="", steps=(), is_exhausted=False)
 
 
 def _record_success(facts: Facts, is_queued: bool) -> Change:
-    old = facts.ladder
+    old = facts.escalation
     of_others = {name: found for name, found in old.passed_with.items() if name in facts.router_layout.groups}
     passed_with = of_others | _get_revisions(_find_tested_model(facts), facts)
-    ladder = _end_failure(old if is_queued else replace(old, passed_with=passed_with))
+    escalation = _end_failure(old if is_queued else replace(old, passed_with=passed_with))
     if not old.steps or old.is_exhausted or _is_pending(old.steps[-1], facts):
-        return Change(ladder)
+        return Change(escalation)
     cause = Cause(Reason.RECOVERED, f"requests succeed after {_describe_step(old.steps[-1])}")
-    return Change(replace(ladder, helped=old.steps[-1].remedy), (EventType.REMEDY_HELPED, cause))
+    return Change(replace(escalation, helped=old.steps[-1].remedy), (EventType.REMEDY_HELPED, cause))
 
 
-def _climb(route: RequestRoute, test: Measurements, facts: Facts) -> Change | None:
-    """Choose the next remedy after the test has failed with the present processes."""
-    ladder = facts.ladder
+def _choose_step(route: RequestRoute, test: Measurements, facts: Facts) -> Change | None:
+    """Choose the next level after the test has failed with the present processes."""
+    escalation = facts.escalation
     if not test.get("narrowed") or route.clients_succeed or _must_wait(route.groups, facts):
         return None
     if any(_is_left_to_ranks(name, test, facts) for name in route.groups):
         return None
-    targets = _list_remedies(route, test, facts)
-    is_leader = routers.leads_remedies(facts)
-    allowed = {remedy: groups for remedy, groups in targets.items() if is_leader or remedy is Remedy.ROUTER}
-    untried = (remedy for remedy in (ladder.helped, *allowed) if remedy in allowed and remedy not in ladder.tried)
-    if remedy := next(untried, None):
-        return _take_step(remedy, targets[remedy], facts)
+    targets = _list_levels(route, test, facts)
+    is_leader = routers.leads_escalation(facts)
+    allowed = {level: groups for level, groups in targets.items() if is_leader or level is EscalationLevel.ROUTER}
+    untried = (level for level in (escalation.helped, *allowed) if level in allowed and level not in escalation.tried)
+    if level := next(untried, None):
+        return _take_step(level, targets[level], facts)
     if targets != allowed:
-        # The other remedies are left to another node, or to the time when its router fails too.
+        # The other levels are left to another node, or to the time when its router fails too.
         return None
-    exhausted = replace(ladder, is_exhausted=True)
-    return Change(exhausted, (EventType.REMEDIES_EXHAUSTED, describe_failure(replace(facts, ladder=exhausted))))
+    exhausted = replace(escalation, is_exhausted=True)
+    return Change(exhausted, (EventType.REMEDIES_EXHAUSTED, describe_failure(replace(facts, escalation=exhausted))))
 
 
 def _is_left_to_ranks(group: str, test: Measurements, facts: Facts) -> bool:
@@ -145,20 +145,20 @@ def _is_left_to_ranks(group: str, test: Measurements, facts: Facts) -> bool:
     return may_work_long or facts.now - _get_history(facts).failing_since < RANK_RULES_S
 
 
-def _list_remedies(route: RequestRoute, test: Measurements, facts: Facts) -> dict[Remedy, tuple[str, ...]]:
-    """Return the remedies that the direct test has not ruled out, cheapest first, each with its groups."""
-    remedies: dict[Remedy, tuple[str, ...]] = {} if test.get("ranks_fail") else {Remedy.ROUTER: ()}
+def _list_levels(route: RequestRoute, test: Measurements, facts: Facts) -> dict[EscalationLevel, tuple[str, ...]]:
+    """Return the levels that the direct test has not ruled out, cheapest first, each with its groups."""
+    levels: dict[EscalationLevel, tuple[str, ...]] = {} if test.get("ranks_fail") else {EscalationLevel.ROUTER: ()}
     if test.get("ranks_answer"):
-        return remedies
+        return levels
     decode = tuple(name for name in route.answering if name in facts.router_layout.decode)
     layouts = facts.group_layouts
     coupled = (other for name in decode for other in layouts[name].coupled_groups)
     if decode and not set(route.groups) <= {*decode, *coupled}:
-        remedies[Remedy.DECODE] = decode
-    remedies[Remedy.GROUPS] = route.groups
+        levels[EscalationLevel.DECODE] = decode
+    levels[EscalationLevel.GROUPS] = route.groups
     if CACHE_GROUP in layouts and any(layouts[name].block_format for name in route.groups):
-        remedies[Remedy.CACHE] = (CACHE_GROUP,)
-    return remedies
+        levels[EscalationLevel.CACHE] = (CACHE_GROUP,)
+    return levels
 
 
 def _follow_failed_start(facts: Facts) -> Change | None:
@@ -170,11 +170,13 @@ def _follow_failed_start(facts: Facts) -> Change | None:
         if detail := _find_failed_transfer(decode, facts):
             ready = tuple(name for name in layout.list_prefill_groups(decode) if routes.is_ready(name, facts))
             is_well = ready and not any(list_rank_faults(name, facts) for name in ready)
-            if Remedy.GROUPS in facts.ladder.tried or not is_well:
+            if EscalationLevel.GROUPS in facts.escalation.tried or not is_well:
                 return None
-            if _must_wait((*ready, decode), facts) or not routers.leads_remedies(facts):
+            if _must_wait((*ready, decode), facts) or not routers.leads_escalation(facts):
                 return None
-            return _take_step(Remedy.GROUPS, ready, replace(facts, ladder=_record_failure(detail, facts)))
+            return _take_step(
+                EscalationLevel.GROUPS, ready, replace(facts, escalation=_record_failure(detail, facts))
+            )
     return None
 
 
@@ -188,17 +190,17 @@ def _find_failed_transfer(decode: str, facts: Facts) -> str:
     return "" if is_over else record.cause.detail
 
 
-def _take_step(remedy: Remedy, groups: tuple[str, ...], facts: Facts) -> Change:
-    ladder = facts.ladder
-    is_router = remedy is Remedy.ROUTER
+def _take_step(level: EscalationLevel, groups: tuple[str, ...], facts: Facts) -> Change:
+    escalation = facts.escalation
+    is_router = level is EscalationLevel.ROUTER
     instance = facts.components[ROUTER].instance if is_router else ""
-    step = Step(remedy, Cause(Reason.SERVICE_FAILED, ""), routes.get_generations(groups, facts), instance)
-    text = f"step {len(ladder.steps) + 1} is {_describe_step(step)}"
-    cause = Cause(Reason.SERVICE_FAILED, f"{FAILURE}; {text}", ladder.detail)
+    step = EscalationStep(level, Cause(Reason.SERVICE_FAILED, ""), routes.get_generations(groups, facts), instance)
+    text = f"step {len(escalation.steps) + 1} is {_describe_step(step)}"
+    cause = Cause(Reason.SERVICE_FAILED, f"{FAILURE}; {text}", escalation.detail)
     own = replace(cause, message=f"is suspected, because {FAILURE}; {text}", component=ROUTER)
-    steps = (*ladder.steps, replace(step, cause=own if is_router else cause))
-    began_at = ladder.began_at if ladder.steps else _get_wall_time(facts)
-    return Change(replace(ladder, steps=steps, began_at=began_at), (EventType.REMEDY_STARTED, cause))
+    steps = (*escalation.steps, replace(step, cause=own if is_router else cause))
+    began_at = escalation.began_at if escalation.steps else _get_wall_time(facts)
+    return Change(replace(escalation, steps=steps, began_at=began_at), (EventType.REMEDY_STARTED, cause))
 
 
 def _must_wait(groups: tuple[str, ...], facts: Facts) -> bool:
@@ -210,13 +212,13 @@ def _must_wait(groups: tuple[str, ...], facts: Facts) -> bool:
         return True
     if any(not facts.group_layouts[name].node_set.isdisjoint(facts.absent_nodes) for name in groups):
         return True
-    steps = facts.ladder.steps
-    if steps and steps[-1].remedy is Remedy.CACHE:
+    steps = facts.escalation.steps
+    if steps and steps[-1].remedy is EscalationLevel.CACHE:
         return not routes.has_restarted_cache(facts)
     return bool(steps) and _is_pending(steps[-1], facts)
 
 
-def _is_pending(step: Step, facts: Facts) -> bool:
+def _is_pending(step: EscalationStep, facts: Facts) -> bool:
     if step.instance:
         return step.instance == facts.components[ROUTER].instance
     present = routes.get_generations(step.generations, facts)
@@ -224,11 +226,11 @@ def _is_pending(step: Step, facts: Facts) -> bool:
 
 
 def _find_obstacle(model: tuple[str, ...], facts: Facts) -> str:
-    """Return why no remedy is tried for these groups unless an operator acts, or an empty string."""
-    ladder = facts.ladder
+    """Return why no step is taken for these groups unless an operator acts, or an empty string."""
+    escalation = facts.escalation
     check = _get_check(facts)
     targets = (ROUTER, *facts.router_layout.groups, CACHE_GROUP)
-    if ladder.is_exhausted:
+    if escalation.is_exhausted:
         return "no remedy has helped"
     if check is None or not check.triggers_restart:
         return "router.completion only observes"
@@ -238,11 +240,11 @@ def _find_obstacle(model: tuple[str, ...], facts: Facts) -> str:
         return "healing is paused"
     if _is_cut_off_from_ranks(facts):
         return "the router cannot connect to the ranks"
-    if not _get_revisions(model, facts).items() <= ladder.passed_with.items():
+    if not _get_revisions(model, facts).items() <= escalation.passed_with.items():
         return "the test has never passed with this revision"
     # The clock may have been set back.
-    is_recent = ladder.began_at and abs(_get_wall_time(facts) - ladder.began_at) < MIN_INTERVAL_S
-    return "remedies were tried less than an hour ago" if is_recent and not ladder.steps else ""
+    is_recent = escalation.began_at and abs(_get_wall_time(facts) - escalation.began_at) < MIN_INTERVAL_S
+    return "remedies were tried less than an hour ago" if is_recent and not escalation.steps else ""
 
 
 def _is_cut_off_from_ranks(facts: Facts) -> bool:
@@ -254,25 +256,27 @@ def _is_cut_off_from_ranks(facts: Facts) -> bool:
 
 def describe_failure(facts: Facts) -> Cause:
     """Return the present failure, with the step, or with why there is no further one."""
-    ladder = facts.ladder
+    escalation = facts.escalation
     obstacle = _find_obstacle(_find_tested_model(facts), facts)
-    steps = [_describe_step(step) for step in ladder.steps]
+    steps = [_describe_step(step) for step in escalation.steps]
     state = obstacle or (f"step {len(steps)} is {steps.pop()}" if steps else "no remedy is due yet")
     tried = f" (tried: {', '.join(steps)})" if steps else ""
-    return Cause(Reason.NO_REMEDY if obstacle else Reason.SERVICE_FAILED, f"{FAILURE}; {state}{tried}", ladder.detail)
+    return Cause(
+        Reason.NO_REMEDY if obstacle else Reason.SERVICE_FAILED, f"{FAILURE}; {state}{tried}", escalation.detail
+    )
 
 
-def _describe_step(step: Step) -> str:
+def _describe_step(step: EscalationStep) -> str:
     return f"a restart of {' and '.join(step.generations) or ROUTER}"
 
 
 def _find_tested_model(facts: Facts) -> tuple[str, ...]:
-    """Return the groups of the model that the ladder is about, or all if there is none."""
+    """Return the groups of the model that the escalation is about, or all if there is none."""
     layout = facts.router_layout
     route = routes.find_route(facts)
     if route and route.groups:
         return layout.get_model(route.groups[0])
-    return routes.find_remedied_model(facts) or layout.groups
+    return routes.find_escalated_model(facts) or layout.groups
 
 
 def _get_revisions(model: tuple[str, ...], facts: Facts) -> dict[str, str]:

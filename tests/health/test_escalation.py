@@ -1,4 +1,4 @@
-"""A service that fails through its router, while every rank passes its own checks, is cured by the ladder."""
+"""A service that fails through its router, while every rank passes its own checks, is cured by escalation."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_router_that_passes_nothing_on_is_the_only_one_to_restart(tmp_path: Pa
         assert list_steps(first) == ["step 1 is a restart of router"]
         assert nodes.pids("rank") == ranks
 
-        # A new daemon still knows of the remedy, and so leaves the second failure to the operator.
+        # A new daemon still has the escalation, and so leaves the second failure to the operator.
         first.kill()
         first.start()
         wait_until_tested(nodes)

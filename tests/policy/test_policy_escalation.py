@@ -1,4 +1,4 @@
-"""The ladder of remedies, for a router on n0, a prefill group on n1 and a decode group on n2."""
+"""The escalation, for a router on n0, a prefill group on n1 and a decode group on n2."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from yrnode.explain.incidents import group_incident, node_health, open_incidents
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus
 from yrnode.model.cluster import ClusterState, NodeRegistration, OperatorRequest
-from yrnode.model.escalation import Ladder, LadderReport, Remedy, Step
+from yrnode.model.escalation import Escalation, EscalationLevel, EscalationReport, EscalationStep
 from yrnode.model.event import EventType
 from yrnode.model.facts import NodeAbsence
 from yrnode.model.group import GroupOperation, GroupState, Phase, PhaseReport
@@ -35,7 +35,7 @@ NODES = {"pre": "n1", "dec": "n2", "cache": "n1"}
 SPLIT = RouterLayout((ME,), ("pre", "dec"), decode=("dec",))
 REPLICAS = RouterLayout((ME,), ("pre", "dec"), (("pre", "dec"),))
 TEST = CheckSpec("completion", period_s=1.0, timeout_s=5.0, failure_threshold=2, is_signal=True)
-STEP = Step(Remedy.GROUPS, Cause(Reason.SERVICE_FAILED, "a remedy"), {"serve": 1})
+STEP = EscalationStep(EscalationLevel.GROUPS, Cause(Reason.SERVICE_FAILED, "a step"), {"serve": 1})
 
 
 def set_group(s: Snapshot, name: str, generation: int = 1, phase: Phase = Phase.READY, **fields: Any) -> Snapshot:
@@ -60,8 +60,8 @@ def settle(s: Snapshot) -> Snapshot:
     for _ in range(5):
         if (change := decide_change(s)) is None:
             return s
-        s = replace(s, ladder=change.ladder)
-    raise AssertionError("the ladder does not come to rest")
+        s = replace(s, escalation=change.escalation)
+    raise AssertionError("the escalation does not come to rest")
 
 
 def fail_test(s: Snapshot, **direct: Any) -> Snapshot:
@@ -85,7 +85,7 @@ def create_service(layout: RouterLayout = SPLIT, *, cache: bool = True, **decode
 
 
 def carry_out(s: Snapshot) -> Snapshot:
-    step = s.ladder.steps[-1]
+    step = s.escalation.steps[-1]
     for name, generation in step.generations.items():
         s = set_group(s, name, generation + 1)
     return set_router(s, instance=f"{step.instance}+", checks={"completion": CheckHistory()}) if step.instance else s
@@ -95,19 +95,21 @@ def list_restarts(s: Snapshot, **direct: Any) -> list[str]:
     """What restarts, in order, while the test keeps failing."""
     for count in range(6):
         s = settle(fail_test(s, **direct))
-        if len(s.ladder.steps) == count:
+        if len(s.escalation.steps) == count:
             break
         s = carry_out(s)
-    assert s.ladder.is_exhausted
-    return ["+".join(step.generations) or "router" for step in s.ladder.steps]
+    assert s.escalation.is_exhausted
+    return ["+".join(step.generations) or "router" for step in s.escalation.steps]
 
 
-def change_ladder(s: Snapshot, **fields: Any) -> Snapshot:
-    return replace(s, ladder=replace(s.ladder, **fields))
+def change_escalation(s: Snapshot, **fields: Any) -> Snapshot:
+    return replace(s, escalation=replace(s.escalation, **fields))
 
 
 def publish(s: Snapshot, node: str, **fields: Any) -> Snapshot:
-    return change_cluster(s, nodes={**s.cluster.nodes, node: NodeRegistration("i", ladder=LadderReport(**fields))})
+    return change_cluster(
+        s, nodes={**s.cluster.nodes, node: NodeRegistration("i", ladder=EscalationReport(**fields))}
+    )
 
 
 def add_fault(s: Snapshot, group: str, reason: Reason = Reason.NOT_ANSWERING) -> Snapshot:
@@ -133,15 +135,27 @@ def observe(s: Snapshot) -> Snapshot:
         (create_service(coupled_groups=("pre",)), {}, ["router", "pre+dec", "cache"]),
         (create_service(REPLICAS), {}, ["router", "pre+dec", "cache"]),
         (set_group(create_service(REPLICAS), "pre", state=GroupState.STOPPING), {}, ["router", "dec", "cache"]),
-        (change_ladder(create_service(), helped=Remedy.GROUPS), {}, ["pre+dec", "router", "dec", "cache"]),
-        (change_ladder(create_service(), helped=Remedy.CACHE), {}, ["cache", "router", "dec", "pre+dec"]),
-        (change_ladder(create_service(), helped=Remedy.DECODE), {"ranks_answer": 1}, ["router"]),
-        (change_ladder(create_service(), helped=Remedy("of-a-later-version")), {"ranks_answer": 1}, ["router"]),
+        (
+            change_escalation(create_service(), helped=EscalationLevel.GROUPS),
+            {},
+            ["pre+dec", "router", "dec", "cache"],
+        ),
+        (
+            change_escalation(create_service(), helped=EscalationLevel.CACHE),
+            {},
+            ["cache", "router", "dec", "pre+dec"],
+        ),
+        (change_escalation(create_service(), helped=EscalationLevel.DECODE), {"ranks_answer": 1}, ["router"]),
+        (
+            change_escalation(create_service(), helped=EscalationLevel("of-a-later-version")),
+            {"ranks_answer": 1},
+            ["router"],
+        ),
         (publish(create_service(), "n1", answering_groups=("pre",)), {"ranks_answer": 1}, ["router"]),
         (add_fault(create_service(cache=False), "dec"), {}, ["router", "dec", "pre+dec"]),
     ],
 )
-def test_each_remedy_that_is_not_ruled_out_is_tried_once(
+def test_each_level_that_is_not_ruled_out_is_tried_once(
     service: Snapshot, direct: dict[str, int], expected: list[str]
 ) -> None:
     assert list_restarts(service, **direct) == expected
@@ -153,9 +167,9 @@ def test_each_remedy_that_is_not_ruled_out_is_tried_once(
         (observe(create_service()), "router.completion only observes"),
         (pause(create_service(), "all"), "healing is paused"),
         (pause(create_service(), "pre"), "healing is paused"),
-        (replace(create_service(), ladder=Ladder()), "the test has never passed with this revision"),
+        (replace(create_service(), escalation=Escalation()), "the test has never passed with this revision"),
         (set_group(create_service(), "dec", 2, rollout=RolloutState("2-b")), "has never passed with this revision"),
-        (change_ladder(create_service(), began_at=50.0), "remedies were tried less than an hour ago"),
+        (change_escalation(create_service(), began_at=50.0), "remedies were tried less than an hour ago"),
         (publish(create_service(), "n2", answering_groups=("dec",)), ""),
         (add_fault(create_service(), "pre"), ""),
         (add_fault(create_service(), "dec"), ""),
@@ -166,7 +180,7 @@ def test_each_remedy_that_is_not_ruled_out_is_tried_once(
 )
 def test_a_failure_is_shown_but_nothing_restarts(service: Snapshot, text: str) -> None:
     s = settle(fail_test(service, ranks_fail=1))
-    assert not s.ladder.steps
+    assert not s.escalation.steps
     status = get_status(s)
     assert status["service"]["state"] == "not-serving"
     [problem] = [problem for problem in status["problems"] if "requests through the router fail" in problem["text"]]
@@ -192,21 +206,25 @@ def test_these_results_are_no_failure_of_the_service(service: Snapshot) -> None:
 
 @pytest.mark.parametrize(
     ("group", "direct", "expected"),
-    [("dec", "ranks_fail", (Remedy.DECODE,)), ("pre", "ranks_answer", (Remedy.ROUTER,)), ("pre", "ranks_fail", ())],
+    [
+        ("dec", "ranks_fail", (EscalationLevel.DECODE,)),
+        ("pre", "ranks_answer", (EscalationLevel.ROUTER,)),
+        ("pre", "ranks_fail", ()),
+    ],
 )
 def test_the_checks_of_a_rank_get_a_limited_time_unless_it_may_do_long_work(
-    group: str, direct: str, expected: tuple[Remedy, ...]
+    group: str, direct: str, expected: tuple[EscalationLevel, ...]
 ) -> None:
     s = settle(fail_test(add_fault(create_service(), group), **{direct: 1}))
-    assert not s.ladder.steps
-    assert settle(replace(s, now=s.now + 90)).ladder.tried == expected
+    assert not s.escalation.steps
+    assert settle(replace(s, now=s.now + 90)).escalation.tried == expected
 
 
 def test_only_an_answer_counts_as_having_passed() -> None:
-    fresh = replace(create_service(), ladder=Ladder())
-    assert not settle(set_result(fresh, CheckStatus.OK, queued=1)).ladder.passed_with
-    assert not settle(set_result(fresh, CheckStatus.OK, refused=1)).ladder.passed_with
-    assert settle(set_result(fresh, CheckStatus.OK)).ladder.passed_with
+    fresh = replace(create_service(), escalation=Escalation())
+    assert not settle(set_result(fresh, CheckStatus.OK, queued=1)).escalation.passed_with
+    assert not settle(set_result(fresh, CheckStatus.OK, refused=1)).escalation.passed_with
+    assert settle(set_result(fresh, CheckStatus.OK)).escalation.passed_with
 
 
 @pytest.mark.parametrize(
@@ -215,7 +233,7 @@ def test_only_an_answer_counts_as_having_passed() -> None:
 )
 def test_a_new_service_serves_after_its_first_test(has_passed: bool, ready_at: float, state: str) -> None:
     s = set_router(create_service(), ready_at=ready_at, checks={"completion": CheckHistory()})
-    assert get_status(s if has_passed else replace(s, ladder=Ladder()))["service"]["state"] == state
+    assert get_status(s if has_passed else replace(s, escalation=Escalation()))["service"]["state"] == state
 
 
 def test_clients_that_keep_getting_answers_refute_the_test() -> None:
@@ -236,28 +254,35 @@ def test_a_step_is_shown_until_a_request_has_verified_it_and_is_remembered() -> 
     change = decide_change(set_result(s, CheckStatus.OK))
     assert change is not None
     assert change.event is not None
-    assert (change.event[0], change.ladder.helped, change.ladder.steps) == (EventType.REMEDY_HELPED, "decode", ())
-    s = replace(s, ladder=change.ladder)
-    assert not settle(fail_test(replace(s, now=s.now + MIN_INTERVAL_S - 1))).ladder.steps
-    assert settle(fail_test(replace(s, now=s.now + MIN_INTERVAL_S))).ladder.tried == (Remedy.DECODE,)
+    assert (change.event[0], change.escalation.helped, change.escalation.steps) == (
+        EventType.REMEDY_HELPED,
+        "decode",
+        (),
+    )
+    s = replace(s, escalation=change.escalation)
+    assert not settle(fail_test(replace(s, now=s.now + MIN_INTERVAL_S - 1))).escalation.steps
+    assert settle(fail_test(replace(s, now=s.now + MIN_INTERVAL_S))).escalation.tried == (EscalationLevel.DECODE,)
 
 
-def test_an_exhausted_ladder_stays_stopped_and_learns_nothing() -> None:
+def test_an_exhausted_escalation_stays_stopped_and_learns_nothing() -> None:
     s = carry_out(settle(fail_test(create_service(), ranks_answer=1)))
     s = settle(fail_test(s, ranks_answer=1))
     s = settle(fail_test(replace(s, now=s.now + 2 * MIN_INTERVAL_S)))
     [problem] = get_status(s)["problems"]
     assert problem["text"].endswith("no remedy has helped (tried: a restart of router)")
     assert problem["advice"]["action_needed"]
-    assert settle(set_result(s, CheckStatus.OK)).ladder == replace(create_service().ladder, began_at=100.0)
+    assert settle(set_result(s, CheckStatus.OK)).escalation == replace(create_service().escalation, began_at=100.0)
 
 
 def test_a_new_daemon_continues_with_the_saved_step() -> None:
     s = settle(fail_test(create_service(), ranks_fail=1))
-    loaded = codec.load_record(Ladder, codec.dump_record(s.ladder))
-    assert loaded == s.ladder
-    assert decide_change(replace(s, ladder=loaded)) is None
-    assert settle(fail_test(carry_out(s), ranks_fail=1)).ladder.tried == (Remedy.DECODE, Remedy.GROUPS)
+    loaded = codec.load_record(Escalation, codec.dump_record(s.escalation))
+    assert loaded == s.escalation
+    assert decide_change(replace(s, escalation=loaded)) is None
+    assert settle(fail_test(carry_out(s), ranks_fail=1)).escalation.tried == (
+        EscalationLevel.DECODE,
+        EscalationLevel.GROUPS,
+    )
 
 
 @pytest.mark.parametrize(
@@ -273,12 +298,12 @@ def test_prefill_restarts_once_if_a_new_decode_group_fails_the_transfer(
 ) -> None:
     s = settle(set_group(create_service(), "dec", 3, Phase.STARTING, cause=Cause(reason, "", detail), failures=2))
     s = settle(set_group(s, "pre", 2))
-    assert [step.generations for step in s.ladder.steps] == expected
+    assert [step.generations for step in s.escalation.steps] == expected
 
 
 def test_prefill_keeps_running_while_decode_returns_to_its_good_revision() -> None:
     cause = Cause(Reason.START_FAILED, "", "HTTP 500 (KV transfer from http://p)")
-    assert not settle(set_group(create_service(), "dec", 3, Phase.STARTING, cause=cause)).ladder.steps
+    assert not settle(set_group(create_service(), "dec", 3, Phase.STARTING, cause=cause)).escalation.steps
 
 
 @pytest.mark.parametrize(("generation", "paused", "restarts"), [(1, "", True), (2, "", False), (1, "serve", False)])
@@ -296,7 +321,7 @@ def test_a_group_restarts_once_for_a_step_and_counts_no_failure(generation: int,
 def test_only_the_named_instance_of_the_router_restarts() -> None:
     s = settle(fail_test(create_service()))
     assert component.decide_action(s.components["router"], s) is None
-    s = publish(s, ME, step=s.ladder.steps[0])
+    s = publish(s, ME, step=s.escalation.steps[0])
     action = component.decide_action(s.components["router"], s)
     assert action is not None
     assert action.operation is ComponentOperation.STOP
