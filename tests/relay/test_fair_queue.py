@@ -326,9 +326,9 @@ async def test_a_kept_stream_gets_comments_and_then_the_error_of_its_rank():
 async def test_a_request_that_is_blocked_while_it_is_kept_reaches_no_rank():
     async with held_ranks() as ranks:
         await ranks.flood(2, kept=0)
-        ranks.send(OTHER, "deadly")
+        ranks.send(OTHER, "poison")
         await ranks.wait_for(arrivals=2, kept=1)
-        await ranks.relay.publish(refused=[hashlib.sha256(b'{"prompt": "deadly"}').hexdigest()[:32]])
+        await ranks.relay.publish(refused=[hashlib.sha256(b'{"prompt": "poison"}').hexdigest()[:32]])
         assert await ranks.finish_all() == {200: 2, 422: 1}
 
 

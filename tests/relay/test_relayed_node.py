@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster_file import address
 from tests.support.commands import call_yrnode
 from tests.support.relay import open_client, read_stream
-from tests.support.relayed_node import COMMAND, FAKE, relayed, send_deadly_among_streams
+from tests.support.relayed_node import COMMAND, FAKE, relayed, send_poison_among_streams
 from tests.support.revisions import SHORT_TRAFFIC_CHECK, change_file, read_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import until
@@ -103,13 +103,13 @@ async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
         assert node.left() == []
 
 
-async def test_a_deadly_request_crashes_two_engines(tmp_path):
+async def test_a_poison_request_crashes_two_engines(tmp_path):
     """The replicas restart slowly, so that both are down for a while."""
     group = {**FAKE, "args": {**FAKE["args"], "fake-faults": tmp_path}}
     with relayed({"blue": group, "green": group}, relay={"processes": 2}) as node:
         node.wait_for_state()
         (tmp_path / "0.engine-start").write_text("lasting hang 15")
-        await send_deadly_among_streams(node, {**REQUEST, "prompt": "[fake:crash]"}, REQUEST)
+        await send_poison_among_streams(node, {**REQUEST, "prompt": "[fake:crash]"}, REQUEST)
 
 
 async def test_planned_work_and_a_proxy_that_is_never_idle():

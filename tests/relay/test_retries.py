@@ -223,7 +223,7 @@ async def test_a_fault_moves_only_the_requests_of_its_rank():
 
 
 class CrashingEngine:
-    """It raises when it has all requests of a burst, and later whenever it gets the deadly one."""
+    """It raises when it has all requests of a burst, and later whenever it gets the poison request."""
 
     def __init__(self, burst):
         self.relay = None
@@ -237,13 +237,13 @@ class CrashingEngine:
         self._running[crashes_before] += 1
         if self.crashes:
             self.most_at_once = max(self.most_at_once, self._running[crashes_before])
-            is_deadly = await read_prompt(request) == "deadly"
-            await asyncio.sleep(0.1 if is_deadly else 0.2)
+            is_poison = await read_prompt(request) == "poison"
+            await asyncio.sleep(0.1 if is_poison else 0.2)
         else:
             await until(lambda: self.crashes or self._running[0] == self._burst)
-            is_deadly = not self.crashes
+            is_poison = not self.crashes
         self._running[crashes_before] -= 1
-        if is_deadly:
+        if is_poison:
             self.crashes += 1
             # The first process that receives this cancels the handler.
             await asyncio.shield(self.relay.publish(**remove("raised", str(self.crashes))))
@@ -251,15 +251,15 @@ class CrashingEngine:
 
 
 @pytest.mark.parametrize(
-    ("innocent", "deadly", "processes", "max_crashes"), [(96, 0, 1, 1), (64, 1, 1, 3), (64, 3, 2, 3), (4, 1, 1, 2)]
+    ("innocent", "poison", "processes", "max_crashes"), [(96, 0, 1, 1), (64, 1, 1, 3), (64, 3, 2, 3), (4, 1, 1, 2)]
 )
-async def test_suspects_are_cleared_in_batches(innocent, deadly, processes, max_crashes):
+async def test_suspects_are_cleared_in_batches(innocent, poison, processes, max_crashes):
     prompts = [str(number) for number in range(innocent)]
-    prompts[innocent // 2 : innocent // 2] = ["deadly"] * deadly
+    prompts[innocent // 2 : innocent // 2] = ["poison"] * poison
     engine = CrashingEngine(len(prompts))
     async with relay_before_ranks(engine.handle, groups=("blue",), processes=processes) as engine.relay:
         answers = await asyncio.gather(*(engine.relay.stream(prompt=prompt) for prompt in prompts))
-    assert [answer.status for answer in answers] == [422 if prompt == "deadly" else 200 for prompt in prompts]
+    assert [answer.status for answer in answers] == [422 if prompt == "poison" else 200 for prompt in prompts]
     assert engine.crashes <= max_crashes
     assert (engine.most_at_once > 1) == (innocent > 8)
 

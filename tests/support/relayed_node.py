@@ -75,7 +75,7 @@ def relayed(groups, router=None, programs=None, relay=None, kind=RelayedNode, **
     return manage(kind(cluster_file(1, first=first, groups=placed, router=router, bin=programs, **keys), "n0"))
 
 
-async def send_deadly_among_streams(node, deadly, ordinary):
+async def send_poison_among_streams(node, poison, ordinary):
     """Assert that it crashes two engines and is then refused, and that 60 other streams get their answers."""
     url = node.url
     async with open_client() as http:
@@ -88,12 +88,12 @@ async def send_deadly_among_streams(node, deadly, ordinary):
         await until(lambda: len(counts) == 60 and min(counts.values()) > 10)
         sent = []
         for _ in range(5):
-            sent.append(asyncio.create_task(read_stream(http, url, deadly, headers={"X-Request-Id": "job-7"})))
+            sent.append(asyncio.create_task(read_stream(http, url, poison, headers={"X-Request-Id": "job-7"})))
             await asyncio.sleep(2)
         assert [answer.error["code"] for answer in await asyncio.gather(*sent)] == ["deadly_request"] * 5
         unequal = [answer for answer in await asyncio.gather(*streams) if answer != whole]
         assert not unequal, unequal[:2]
-        assert (await read_stream(http, url, deadly)).status == 422
+        assert (await read_stream(http, url, poison)).status == 422
     node.wait_for_state()
     print(node.cli("status").stdout, node.cli("incidents").stdout)
     assert sum(group["generation"] - 1 for group in node.status()["groups"].values()) == 2

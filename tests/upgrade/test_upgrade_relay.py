@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixture
 REQUEST = {"model": "demo", "prompt": "a tale", "max_tokens": 100, "ignore_eos": True}
 
 
-async def assert_streams_continue_and_a_deadly_request_is_refused(node, entrance):
+async def assert_streams_continue_and_a_poison_request_is_refused(node, entrance):
     node.wait_ready()
     node.wait_members(blue="in", green="in")
     pids = node.pids()
@@ -35,8 +35,8 @@ async def assert_streams_continue_and_a_deadly_request_is_refused(node, entrance
         assert whole.usage[1] == REQUEST["max_tokens"]
         assert await read_stream(http, node.router, REQUEST, kill_ranks) == whole
         node.wait_members(blue="in", green="in")
-        deadly = await read_stream(http, node.router, {**REQUEST, "prompt": CRASH_MARK})
-        assert deadly.error["code"] == "deadly_request"
+        poison = await read_stream(http, node.router, {**REQUEST, "prompt": CRASH_MARK})
+        assert poison.error["code"] == "deadly_request"
     node.wait("the problem", lambda: "refuses request" in node.cli("status").stdout)
     assert 'yrnode_relay_requests_total{node="n0",outcome="resumed"} 1.0' in node.get("/metrics")[1]
     node.wait("the line in the access log", lambda: node.cli("requests", "whole").returncode == 0)
@@ -56,7 +56,7 @@ async def test_the_old_relay_under_the_new_daemon():
             node.upgrade()
             node.wait_ready()
         client.assert_nothing_lost()
-        await assert_streams_continue_and_a_deadly_request_is_refused(node, "relay")
+        await assert_streams_continue_and_a_poison_request_is_refused(node, "relay")
 
 
 async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
@@ -75,7 +75,7 @@ async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
         node.wait("a new relay", lambda: node.pids()["router"] not in (pid, None))
         node.wait_ready()
         assert str(package / "relay") in read_command_line(node.pids()["router"])
-        await assert_streams_continue_and_a_deadly_request_is_refused(node, "router")
+        await assert_streams_continue_and_a_poison_request_is_refused(node, "router")
         pid = node.pids()["router"]
         monkeypatch.delenv("PYTHONPATH")
         node.upgrade()

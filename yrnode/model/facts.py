@@ -17,7 +17,7 @@ from yrnode.model.escalation import Escalation
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
-from yrnode.model.incident import DeadlyRequest, FaultReport, NodeTime, RejectingSettings
+from yrnode.model.incident import FaultReport, NodeTime, PoisonRequest, RejectingSettings
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
@@ -397,7 +397,7 @@ class FactView:
     """An earlier instance of the relay finishes its requests, or a successor starts."""
     is_overloaded: bool = False
     """Requests wait in this node's relay, because the ranks have no room."""
-    deadly_requests: tuple[DeadlyRequest, ...] = ()
+    poison_requests: tuple[PoisonRequest, ...] = ()
     """The poison requests that this node's relay has found."""
     # ReplicaWatch
     avoided_replicas: frozenset[str] = frozenset()

@@ -86,7 +86,7 @@ class ComponentIncident:
 
 
 @dataclass(frozen=True)
-class DeadlyRequest:
+class PoisonRequest:
     """One that all relays refuse. `fingerprint`: a hash of its body. `incident`: that of its last crash."""
 
     fingerprint: Name
@@ -146,7 +146,7 @@ class NodeHealth:
     """The replicas that fail this node's probes. One that its router still has is named only if the failure lasts."""
     lost_machines: tuple[IncidentSummary, ...] = ()
     """The incidents of lost machines, which only one node publishes."""
-    deadly_requests: tuple[DeadlyRequest, ...] = ()
+    deadly_requests: tuple[PoisonRequest, ...] = ()
     shutting_down: bool = False
     groups_without_breaker: tuple[Name, ...] = ()
     """The groups whose ranks on this node use the workers without a circuit breaker."""

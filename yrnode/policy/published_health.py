@@ -66,7 +66,7 @@ def build_health(facts: Facts) -> NodeHealth:
         problems=sort_problems([*by_component.values(), *of_groups, *of_service]),
         routed_groups=routed,
         revisions=build_revision_report(facts),
-        deadly_requests=facts.deadly_requests,
+        deadly_requests=facts.poison_requests,
         rejecting_settings=facts.rejecting_settings,
         holds_router_address=facts.holds_router_address,
         shutting_down=facts.shutting_down,

@@ -15,7 +15,7 @@ from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
-from yrnode.policy.routing.relay_state import list_deadly_requests
+from yrnode.policy.routing.relay_state import list_poison_requests
 
 
 def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
@@ -30,7 +30,7 @@ def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
         first = summaries.get(key) or IncidentSummary(incident, (), duration_s)
         merged = first.merged if incident.name == first.incident.name else (*first.merged, incident.name)
         summaries[key] = replace(first, affected=(*first.affected, affected), merged=merged)
-    requests = {request.incident: str(request) for request in list_deadly_requests(snapshot)} if summaries else {}
+    requests = {request.incident: str(request) for request in list_poison_requests(snapshot)} if summaries else {}
     return [replace(each, deadly_request=requests.get(each.incident.name, "")) for each in summaries.values()]
 
 

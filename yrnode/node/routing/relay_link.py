@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
-from yrnode.model.incident import DeadlyRequest
+from yrnode.model.incident import PoisonRequest
 from yrnode.model.layout import ROUTER
 from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
@@ -175,9 +175,9 @@ class RelayLink:
         )
         record_dropped_lines(state, reports)
         self._record_overload()
-        found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
-        if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:
-            state.deadly_requests = requests
+        found = [codec.load_record(PoisonRequest, each) for report in reports for each in report["convictions"]]
+        if (requests := tuple(found[-MAX_PUBLISHED:])) != state.poison_requests:
+            state.poison_requests = requests
             now = time.monotonic()
             relay = get_entrance(state.create_snapshot(now))
             problems = {request.fingerprint: _explain(request, relay) for request in requests}
@@ -274,7 +274,7 @@ def _describe_active(snapshot: Snapshot) -> RelayRoutes:
     return {"active": {"instance": relay.instance, "drain_s": drain_s, "sent_at": snapshot.now}}
 
 
-def _explain(request: DeadlyRequest, component: str) -> Cause:
+def _explain(request: PoisonRequest, component: str) -> Cause:
     detail = f"it has crashed the engine repeatedly, last in {request.incident or 'an incident'}"
     return Cause(Reason.DEADLY_REQUEST, f"refuses request {request}", detail, component)
 

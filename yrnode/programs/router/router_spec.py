@@ -219,7 +219,7 @@ def _turns_breaker_off(router: Router) -> bool:
 def _derive_relay_arguments(host: Host, router: Router) -> dict[str, Any]:
     """Return the router's arguments behind a relay.
 
-    With retries of its own, the router would give a deadly request to every replica.
+    With retries of its own, the router would give a poison request to every replica.
     """
     if router.is_bare or router.kind == "command":
         return {}
