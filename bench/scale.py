@@ -41,7 +41,7 @@ READ_BYTES = 1 << 16
 
 
 @dataclass(frozen=True)
-class Reading:
+class Sample:
     at: float
     cpu_s: float
     reconciles: float
@@ -111,7 +111,7 @@ async def copy_bytes(reader: asyncio.StreamReader, writer: asyncio.StreamWriter)
             writer.write(data)
 
 
-def take_reading(node: RunningNode) -> Reading:
+def take_sample(node: RunningNode) -> Sample:
     assert node.process is not None
     metrics = node.get("/metrics")[1]
     count, total_s = (
@@ -119,7 +119,7 @@ def take_reading(node: RunningNode) -> Reading:
         for name in ("count", "sum")
     )
     cpu = psutil.Process(node.process.pid).cpu_times()
-    return Reading(time.monotonic(), cpu.user + cpu.system, count, total_s)
+    return Sample(time.monotonic(), cpu.user + cpu.system, count, total_s)
 
 
 async def measure(node: RunningNode, stage: str, serving: int) -> bool:
@@ -130,9 +130,9 @@ async def measure(node: RunningNode, stage: str, serving: int) -> bool:
 
     await until(lambda: count_serving() == serving, 60)
     await asyncio.sleep(SETTLE_S)
-    before = take_reading(node)
+    before = take_sample(node)
     await asyncio.sleep(WINDOW_S)
-    after = take_reading(node)
+    after = take_sample(node)
     reconcile_s = (after.reconcile_s - before.reconcile_s) / (after.reconciles - before.reconciles)
     share = (after.cpu_s - before.cpu_s) / (after.at - before.at)
     state = node.status()["service"]["state"]

@@ -1,4 +1,4 @@
-"""From the readings of engines to the figures of a cluster, and the targets for Prometheus."""
+"""From the samples of engines to the figures of a cluster, and the targets for Prometheus."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -64,8 +64,8 @@ def measure(clients, short_requests, routers, is_sent_twice=False):
         for tokens in (1, 10) if period else ():
             with ledger.count(tokens) as entry:
                 entry.record_response(200, tokens)
-        ledger.begin_reading()
-        activity.record_reading(parse_engine_metrics(page), 10 * period)
+        ledger.begin_sample()
+        activity.record_sample(parse_engine_metrics(page), 10 * period)
         if sample := meter.measure(activity, *parse_latencies(page, ()), 10 * period, is_sent_twice=is_sent_twice):
             history.add_sample("g", "rank/g/0", sample)
     return history.build_report(190).groups["g"].rates
@@ -91,7 +91,7 @@ def test_a_request_that_the_sample_proxy_sends_to_replicas_twice_counts_once():
     assert measure(20, short_requests=22, routers=1, is_sent_twice=True).requests == pytest.approx(2)
 
 
-def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():
+def test_an_engine_without_samples_is_unknown_and_keeps_its_hour():
     history = TrafficHistory()
     for at in range(10, 7201, 10):
         history.add_sample("g", "rank/g/0", TrafficSample(at - 10, at, Flow(30, 300)))
@@ -101,7 +101,7 @@ def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():
 
 
 @pytest.mark.parametrize("period_s", [2, 11.99, 12.01, 19])
-def test_the_rates_cover_one_minute_however_rare_the_readings_are(period_s):
+def test_the_rates_cover_one_minute_however_rare_the_samples_are(period_s):
     history = TrafficHistory()
     for at in range(40):
         counts = Flow(requests=120 if at == 39 else 0, tokens=5 * period_s)

@@ -17,7 +17,7 @@ from yrnode.deploy.checks.old_containers import ContainerComparison
 from yrnode.deploy.hosts.findings import merge_findings
 from yrnode.deploy.on_host.trial import _list_driver_sources
 from yrnode.programs.base.preflight.command import describe_exit
-from yrnode.programs.base.preflight.finding import DriverReadings, Finding
+from yrnode.programs.base.preflight.finding import DriverReport, Finding
 
 
 @pytest.fixture
@@ -46,8 +46,8 @@ def test_a_missing_image_is_reported_once():
 
 @pytest.mark.parametrize("code", [0, 1])
 def test_the_archive_has_the_npu_table_of_the_host(code):
-    readings = DriverReadings([0], {"npu-smi info": describe_exit(code, "| NPU |", "")})
-    files = {name: read() for name, read in _list_driver_sources(readings).items()}
+    report = DriverReport([0], {"npu-smi info": describe_exit(code, "| NPU |", "")})
+    files = {name: read() for name, read in _list_driver_sources(report).items()}
     assert files["host/npu-smi"].startswith(b"| NPU |")
 
 

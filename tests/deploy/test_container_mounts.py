@@ -191,10 +191,10 @@ def test_a_temporary_container_gets_no_npu():
 
 
 @pytest.mark.parametrize("script", [f"echo '{format_npu_table(16)}'", "echo broken >&2; exit 3"], ids=["good", "bad"])
-def test_the_checks_find_the_same_with_the_readings_of_the_host(tmp_path, monkeypatch, script):
+def test_the_checks_find_the_same_with_the_report_of_the_host(tmp_path, monkeypatch, script):
     write_program(tmp_path / "npu-smi", script)
     monkeypatch.setenv("PATH", str(tmp_path))
-    readings = host_driver.read_driver(SimpleNamespace(call=lambda function, *arguments: function(*arguments)))
+    report = host_driver.read_driver(SimpleNamespace(call=lambda function, *arguments: function(*arguments)))
     direct = npus.check_npus(create_context(tmp_path, path=str(tmp_path)))
     assert direct != npus.check_npus(create_context(tmp_path))
-    assert direct == npus.check_npus(replace(create_context(tmp_path), driver=readings))
+    assert direct == npus.check_npus(replace(create_context(tmp_path), driver=report))

@@ -24,7 +24,7 @@ from yrnode.explain.status.cache_stats import (
 )
 
 counts = st.builds(CacheCounts, *[st.integers(0, 10**9)] * 4)
-readings = st.lists(st.tuples(st.integers(0, 2), counts, st.floats(0, 60)), max_size=80)
+sample_lists = st.lists(st.tuples(st.integers(0, 2), counts, st.floats(0, 60)), max_size=80)
 
 
 def create_history(*samples: tuple[float, CacheCounts]) -> RankCacheHistory:
@@ -34,7 +34,7 @@ def create_history(*samples: tuple[float, CacheCounts]) -> RankCacheHistory:
     return history
 
 
-@given(readings, st.floats(cache_stats.MIN_WINDOW_S, MAX_WINDOW_S))
+@given(sample_lists, st.floats(cache_stats.MIN_WINDOW_S, MAX_WINDOW_S))
 def test_hit_rates_are_shares_and_counts_are_never_negative(
     samples: list[tuple[int, CacheCounts, float]], seconds: float
 ) -> None:

@@ -107,6 +107,6 @@ def test_the_router_with_the_address_has_the_requests_of_all_groups(roles, holds
 
 
 @pytest.mark.parametrize(("read_at", "count"), [(80.0, 3), (60.0, None)])
-def test_a_group_that_the_last_reading_lacks_has_its_recent_count(read_at, count):
+def test_a_group_that_the_last_sample_lacks_has_its_recent_count(read_at, count):
     s = cluster(requests_in_flight=((read_at, {"blue": 3}), (89.0, {}), (91.0, {"blue": 0})))
     assert count_lost_requests([Affected("blue")], 90.0, s) == count

@@ -40,7 +40,7 @@ def list_warnings(node: RunningNode) -> list[dict]:
 
 
 def test_a_rank_that_leaks_descriptors_is_named_while_it_still_works(node: RunningNode) -> None:
-    node.wait("a reading", lambda: f'yrnode_resource_low{{component="{RANK}"' in node.get("/metrics")[1], 180)
+    node.wait("a sample", lambda: f'yrnode_resource_low{{component="{RANK}"' in node.get("/metrics")[1], 180)
     assert not list_warnings(node)
     pid = node.pids()[RANK]
     before = resource.prlimit(pid, resource.RLIMIT_NOFILE)

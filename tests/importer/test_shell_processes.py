@@ -21,7 +21,7 @@ LAUNCH = "python launch_online_dp.py --dp-size 4 --tp-size 2 --dp-size-local 2 -
 TEMPLATE = 'local_ip=10.9.9.9\nexport IP=$local_ip\n[ $# -eq 7 ] || exit 1\nvllm serve /m "$@"\n'
 
 
-class Reading:
+class ParsedScripts:
     def __init__(self, files: list[str]) -> None:
         self.notes = ImportNotes()
         self.processes: list[StartedProcess] = list_started_processes(files, self.notes)
@@ -30,19 +30,19 @@ class Reading:
         self.reported: list[ImportNote] = list(dict.fromkeys([*self.notes.not_read, *parts]))
 
 
-Read = Callable[[str | bytes | dict[str, str]], Reading]
+Read = Callable[[str | bytes | dict[str, str]], ParsedScripts]
 
 
 @pytest.fixture
 def read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Read:
     monkeypatch.chdir(tmp_path)
 
-    def read_files(given: str | bytes | dict[str, str]) -> Reading:
+    def read_files(given: str | bytes | dict[str, str]) -> ParsedScripts:
         files = given if isinstance(given, dict) else {"x.sh": given}
         for name, content in files.items():
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             Path(name).write_bytes(content if isinstance(content, bytes) else content.encode())
-        return Reading(list(files))
+        return ParsedScripts(list(files))
 
     return read_files
 
@@ -339,7 +339,7 @@ def test_only_regular_files_are_read(tmp_path: Path) -> None:
         (tmp_path, "direct"),
     ):
         with pytest.raises(UsageError, match=reason):
-            Reading([str(file)])
+            ParsedScripts([str(file)])
 
 
 TOO_MUCH = {

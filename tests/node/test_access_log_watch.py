@@ -30,10 +30,10 @@ def test_the_failed_requests_are_those_of_the_command_also_when_the_worst_ones_e
         log(tmp_path, create_stream(id=str(number), time=now - 4000 + 10 * number, outcome=outcome, status=status))
     follower = AccessLogFollower(tmp_path)
     for at in (now - 395, now - 205, now + 5, now + 305):
-        reading = follower.read(at)
+        sample = follower.read(at)
         summary = search_log(tmp_path, "a", RequestQuery(FAILED_REQUESTS, since=at - HISTORY_S))
-        assert reading.failed_count == summary.failed_count
-        assert [each.id for each in reading.failed_requests] == [each.id for each in summary.failed]
+        assert sample.failed_count == summary.failed_count
+        assert [each.id for each in sample.failed_requests] == [each.id for each in summary.failed]
 
 
 def test_each_request_counts_once_through_rotations_a_removal_and_a_half_written_line(tmp_path):

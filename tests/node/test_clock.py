@@ -22,7 +22,7 @@ from yrnode.model.facts import ComponentView, Failure
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockReading
+from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockSample
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks.loop_monitor import LATE_S
@@ -37,7 +37,7 @@ class SetClocks:
 
     def __init__(self, s: Snapshot | None = None) -> None:
         s = s or snapshot()
-        self.now = ClockReading(100.0, 500.0, 1.8e9)
+        self.now = ClockSample(100.0, 500.0, 1.8e9)
         self.state = NodeState(dict(s.components), dict(s.groups))
         self.events = EventLog(None)
         self.clocks = ClockMonitor(self.state, self.events, lambda: self.now)
@@ -45,7 +45,7 @@ class SetClocks:
 
     def advance(self, awake: float = 1.0, *, jump: float = 0.0, suspended: float = 0.0) -> bool:
         n = self.now
-        self.now = ClockReading(n.monotonic + awake, n.boot + awake + suspended, n.wall + awake + suspended + jump)
+        self.now = ClockSample(n.monotonic + awake, n.boot + awake + suspended, n.wall + awake + suspended + jump)
         return self.clocks.check_clocks()
 
     @property

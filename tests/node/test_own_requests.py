@@ -15,7 +15,7 @@ from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS
 HISTORY_STEP_S = 2.0
 WINDOWS = {
     "yrnode.model.traffic.STEP_S": HISTORY_STEP_S,
-    "yrnode.programs.vllm.checks.engine_progress.IDLE_READING_PERIOD_S": 0.0,
+    "yrnode.programs.vllm.checks.engine_progress.IDLE_SAMPLE_PERIOD_S": 0.0,
 }
 pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 RANK = "rank/serve/0"
@@ -77,7 +77,7 @@ def test_the_tokens_of_short_answers_are_counted_during_a_calibration():
         for _ in range(requests):
             stream_answer(endpoint, tokens)
             time.sleep(PERIOD_S)
-        # Tokens beside a test in flight are counted with a later reading.
+        # Tokens beside a test in flight are counted with a later sample.
         for _ in range(2):
             wait_for_new_run(node, "progress")
         steps = len(read_traffic(node)["history"])

@@ -21,7 +21,7 @@ from tests.support.waiting import scale
 pytestmark = [
     pytest.mark.long,
     pytest.mark.usefixtures("quick_commands"),
-    pytest.mark.windows({"yrnode.programs.vllm.checks.engine_progress.IDLE_READING_PERIOD_S": 2.0}),
+    pytest.mark.windows({"yrnode.programs.vllm.checks.engine_progress.IDLE_SAMPLE_PERIOD_S": 2.0}),
 ]
 LAST = "rank/d/1"
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open

@@ -102,7 +102,7 @@ def count_steps(node):
 def test_a_lost_replica_is_one_incident_with_its_requests(nodes):
     with clients(nodes.urls[0], 2), clients(nodes.urls[1], 3, tokens=3000):
         steps = count_steps(nodes["n0"])
-        nodes.wait("a whole step of readings", lambda: count_steps(nodes["n0"]) >= steps + 2, 120)
+        nodes.wait("a whole step of samples", lambda: count_steps(nodes["n0"]) >= steps + 2, 120)
         nodes["n1"].kill_everything()
         (opened,) = nodes.wait("the incident", lambda: nodes["n0"].status()["incidents"])
     assert (opened["affected"], opened["advice"]["action_needed"]) == (["green"], True)

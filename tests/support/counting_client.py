@@ -33,7 +33,7 @@ def stream_answer(endpoint, tokens):
 
 @contextlib.contextmanager
 def open_request(base, **body):
-    """Request a completion. The client leaves after the block, without reading the answer."""
+    """Request a completion. The client leaves after the block, without sample the answer."""
     data = json.dumps({"model": "demo", "ignore_eos": True, **body})
     with contextlib.closing(
         http.client.HTTPConnection(base.removeprefix("http://"), timeout=scale(120))
@@ -49,7 +49,7 @@ def read_traffic(node):
 def compare_with_client(node, tokens=8):
     """Send requests for longer than the window, require yrnode's rates within 10 %, and return its traffic.
 
-    Do not shorten the window. During a calibration, a reading may hold back six of the client's requests until the
+    Do not shorten the window. During a calibration, a sample may hold back six of the client's requests until the
     next one (see `RequestLedger`). At an edge of the window, that is 5 % of a minute's requests.
     """
     endpoint = read_traffic(node)["endpoints"][0]

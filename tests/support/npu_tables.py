@@ -1,7 +1,7 @@
 """The output of the driver's tool for pretended NPUs."""
 
 from yrnode.programs.base.preflight.command import CommandResult
-from yrnode.programs.base.preflight.finding import DriverReadings
+from yrnode.programs.base.preflight.finding import DriverReport
 
 
 def format_npu_table(count, critical=()):
@@ -18,5 +18,5 @@ def format_npu_table(count, critical=()):
     return "\n".join([*lines, "| NPU  Chip | Process id | Process name | Process memory(MB) |"])
 
 
-def create_driver_readings(count, critical=()):
-    return DriverReadings(list(range(count)), {"npu-smi info": CommandResult(format_npu_table(count, critical))})
+def create_driver_report(count, critical=()):
+    return DriverReport(list(range(count)), {"npu-smi info": CommandResult(format_npu_table(count, critical))})

@@ -11,7 +11,7 @@ from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.node.incidents.test_host_watch import EXPIRING, WatchedHost
 from tests.policy.incident_snapshots import add_health, cluster
 from tests.programs.preflight.contexts import create_context
-from tests.support.npu_tables import create_driver_readings
+from tests.support.npu_tables import create_driver_report
 from tests.support.prometheus import ALERTS, PROMTOOL, alerts, needs_promtool
 from tests.support.waiting import scale
 from yrnode.explain.incidents.advice import ADVICE
@@ -96,7 +96,7 @@ async def scrape_host(context, check, monkeypatch):
 
 @needs_promtool
 async def test_an_npu_that_is_critical_since_the_start_of_the_daemon_fires_an_alert(tmp_path, monkeypatch):
-    context = replace(create_context(tmp_path), driver=create_driver_readings(4, critical=[1]))
+    context = replace(create_context(tmp_path), driver=create_driver_report(4, critical=[1]))
     series = await scrape_host(context, check_npus, monkeypatch)
     run_rule_tests(tmp_path, create_test("NPU", series, expect_general(Reason.HOST_CHANGED, "n0"), minutes=2))
 

@@ -43,12 +43,12 @@ class FeatureEvidence:
     refuted_at: float = -math.inf
     error: str = ""
     error_count: int = 0
-    """How many readings had errors, from `first_at` to `last_at`."""
+    """How many reads of the log had errors, from `first_at` to `last_at`."""
     first_at: float = 0.0
     last_at: float = 0.0
     is_lasting: bool = False
     """The errors began with the start, or have been repeated."""
     failed_operations: Mapping[str, int] = field(default_factory=dict)
-    """By operation of the circuit breaker: the readings with failures since its last success."""
+    """By operation of the circuit breaker: the reports with failures since its last success."""
     stalled_at: float = -math.inf
     """When a canary or the requests of clients last went unanswered, whatever the cause."""

@@ -20,7 +20,7 @@ class Npu:
 
 
 @dataclass(frozen=True)
-class NpuReading:
+class NpuSample:
     """The NPUs at one moment. `devices` is empty if the tool gave no table. `at`: monotonic seconds."""
 
     devices: tuple[Npu, ...]
@@ -29,7 +29,7 @@ class NpuReading:
 
 @dataclass(frozen=True)
 class NodeNpus:
-    """A node's last reading, for other nodes. `age_s` is None without one, as on a node without the tool."""
+    """A node's last sample, for other nodes. `age_s` is None without one, as on a node without the tool."""
 
     devices: tuple[Npu, ...] = ()
     age_s: Delay | None = None

@@ -9,7 +9,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, FactView, WriteRejection
 from yrnode.model.incident import Incident, IncidentSummary
 from yrnode.model.notification import NotifyStatus
-from yrnode.model.npu import NpuReading
+from yrnode.model.npu import NpuSample
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus
@@ -59,7 +59,7 @@ class NodeView(FactView):
     """The problems by source and subject."""
     # TrafficWatch
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
-    """The last readings, oldest first: their time, and the count of each group that was known."""
+    """The last samples, oldest first: their time, and the count of each group that was known."""
     # RelayLink
     relay_counts: RelayCounts | None = None
     relay_usage: tuple[RelayUsage, ...] = ()
@@ -82,7 +82,7 @@ class NodeView(FactView):
     # Notifier
     notify: NotifyStatus = field(default_factory=NotifyStatus)
     # HostWatch
-    npus: NpuReading | None = None
+    npus: NpuSample | None = None
     # `monitor_resources`
     resources: tuple[ResourceUse, ...] = ()
 

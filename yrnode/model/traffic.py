@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 
 MAX_GAP_S = 15.0
-"""A busy node may miss a reading, and a queue may be empty for a moment."""
+"""A busy node may miss a sample, and a queue may be empty for a moment."""
 WINDOW_S = 60.0
 STEP_S = 30.0
 """The length of one step of the history."""

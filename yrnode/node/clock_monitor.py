@@ -25,7 +25,7 @@ RECHECK_PERIOD_S = 3.0
 
 
 @dataclass(frozen=True)
-class ClockReading:
+class ClockSample:
     """Seconds of the monotonic clock, of the boot clock, which also counts suspended time, and of the wall clock."""
 
     monotonic: float
@@ -33,18 +33,18 @@ class ClockReading:
     wall: float
 
 
-def read_clocks() -> ClockReading:
-    return ClockReading(time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME), time.time())
+def read_clocks() -> ClockSample:
+    return ClockSample(time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME), time.time())
 
 
 class ClockMonitor:
     def __init__(
-        self, node_state: NodeState, events: EventLog, read: Callable[[], ClockReading] = read_clocks
+        self, node_state: NodeState, events: EventLog, read: Callable[[], ClockSample] = read_clocks
     ) -> None:
         self._node_state = node_state
         self._events = events
         self._read = read
-        self._previous: ClockReading | None = None
+        self._previous: ClockSample | None = None
         self._rechecked_at = float("-inf")
         node_state.wall_offset_s = time.time() - time.monotonic()
 

@@ -32,7 +32,7 @@ async def ranks(serve: Serve) -> CachedRanks:
 @dataclass
 class Server:
     """A rank or a router. `status`: None for no answer. `statuses`: of the next answers, before `status` applies.
-    `rates`: by how much each metric rises between two readings."""
+    `rates`: by how much each metric rises between two samples."""
 
     body: Any
     status: int | None = 200
@@ -42,7 +42,7 @@ class Server:
     rates: dict[str, int] = field(default_factory=dict)
     requests: list[dict] = field(default_factory=list)
     keys: list[str | None] = field(default_factory=list)
-    readings: int = 0
+    samples: int = 0
     url: str = ""
     metrics_status: int = 200
 
@@ -50,8 +50,8 @@ class Server:
         if request.path == "/load":
             return web.json_response({"server_load": self.load})
         if request.path == "/metrics":
-            self.readings += 1
-            values = {name: rate * self.readings for name, rate in self.rates.items()}
+            self.samples += 1
+            values = {name: rate * self.samples for name, rate in self.rates.items()}
             values |= {"num_requests_running": 0, "num_requests_waiting": self.waiting}
             lines = (f'vllm:{name}{{finished_reason="length"}} {value}\n' for name, value in values.items())
             return web.Response(text="".join(lines), status=self.metrics_status)

@@ -1,6 +1,6 @@
 """A seeded model of an engine that knows whose requests it computes, and of the daemon that reads its metrics.
 
-Requests, answers and pages take time on their way, so a reading may or may not include a test that ends beside it.
+Requests, answers and pages take time on their way, so a sample may or may not include a test that ends beside it.
 """
 
 import contextlib
@@ -11,10 +11,10 @@ from random import Random
 from yrnode.model.traffic import Flow
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter
-from yrnode.programs.vllm.client.engine_metrics import EngineReading
+from yrnode.programs.vllm.client.engine_metrics import EngineSample
 
 TICKS_PER_S = 10
-READING_TICKS = 2 * TICKS_PER_S
+SAMPLE_TICKS = 2 * TICKS_PER_S
 ROUTER_PERIOD_S = 8
 TEST_TIMEOUT_TICKS = 10 * TICKS_PER_S
 MAX_DELAY_TICKS = 5
@@ -64,7 +64,7 @@ class EngineModel:
         return self.tick / TICKS_PER_S
 
     def run(self, seconds, clients_per_s=0.0, tests_per_s=0.0, check=lambda: None):
-        """`check` is called after each reading."""
+        """`check` is called after each sample."""
         for _ in range(seconds * TICKS_PER_S):
             self.tick += 1
             if self.random.random() < clients_per_s / TICKS_PER_S:
@@ -74,7 +74,7 @@ class EngineModel:
             if self.tick % (ROUTER_PERIOD_S * TICKS_PER_S) == 0:
                 for _ in range(self.routers):
                     self._delay(lambda: self._route(Request("router")))
-            if self.tick % READING_TICKS == 0 and self.is_read:
+            if self.tick % SAMPLE_TICKS == 0 and self.is_read:
                 self._read(check)
             if self.tick % self.step_ticks == 0 and not self.hangs:
                 self._step()
@@ -131,16 +131,16 @@ class EngineModel:
 
     def _read(self, check):
         def render():
-            page = EngineReading(True, has_waiting_reasons=True, **self._counters, **self._gauges)
+            page = EngineSample(True, has_waiting_reasons=True, **self._counters, **self._gauges)
             load = len(self.queue) + self.stuck
             self._delay(lambda: receive(page, load))
 
         def receive(page, load):
-            self.activity.record_reading(page, self.now)
+            self.activity.record_sample(page, self.now)
             self.activity.record_demand(load, page.unfinished, self.now)
             if sample := self._meter.measure(self.activity, Flow(), self.now, is_sent_twice=self.doubles):
                 self.shown += sample.counts
             check()
 
-        self.activity.tests.ledger.begin_reading()
+        self.activity.tests.ledger.begin_sample()
         self._delay(render)

@@ -14,7 +14,7 @@ from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, Engine
 from yrnode.programs.vllm.checks.engine_progress import FullRanks
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.engine_metrics import (
-    EngineReading,
+    EngineSample,
     distribute_load,
     parse_engine_metrics,
     parse_metrics_by_engine,
@@ -41,21 +41,21 @@ http_requests_total{handler="/v1/completions",method="POST",status="4xx"} 100.0
 http_requests_total{handler="/v1/completions",method="POST",status="5xx"} 2.0
 http_requests_total{handler="/v1/models",method="GET",status="2xx"} 100.0
 """
-STILL = EngineReading(True, flops=1.0)
+STILL = EngineSample(True, flops=1.0)
 
 
 def test_the_metrics_of_a_page() -> None:
-    assert parse_engine_metrics(PAGE) == EngineReading(True, 70, 1.5e12, 9, 3, 1, 11, 0, 2, 3, 1, 0.5, True)
-    assert parse_engine_metrics(b"process_cpu_seconds_total 1\n") == EngineReading()
-    assert parse_engine_metrics(b"vllm:request_render_duration_seconds_count 1\n") == EngineReading()
+    assert parse_engine_metrics(PAGE) == EngineSample(True, 70, 1.5e12, 9, 3, 1, 11, 0, 2, 3, 1, 0.5, True)
+    assert parse_engine_metrics(b"process_cpu_seconds_total 1\n") == EngineSample()
+    assert parse_engine_metrics(b"vllm:request_render_duration_seconds_count 1\n") == EngineSample()
     own, other = parse_metrics_by_engine(PAGE, (0, 1))
     assert (own.errors, own.answers) == (1, 11), "the API server's errors belong to no engine"
     assert not other.has_metrics
 
 
 def test_a_negative_gauge_counts_as_no_request() -> None:
-    reading = parse_engine_metrics(PAGE.replace(b"} ", b"} -"))
-    assert (reading.running, reading.waiting, reading.deferred) == (0, 0, 0)
+    sample = parse_engine_metrics(PAGE.replace(b"} ", b"} -"))
+    assert (sample.running, sample.waiting, sample.deferred) == (0, 0, 0)
 
 
 @pytest.mark.parametrize(("reported", "load"), [(2, 2), (-3, 0)])
@@ -73,7 +73,7 @@ def test_a_server_that_does_not_count_a_test_has_no_negative_clients() -> None:
     activity = EngineActivity()
     with activity.tests.ledger.count():
         for now in range(3):
-            activity.tests.ledger.begin_reading()
+            activity.tests.ledger.begin_sample()
             activity.record_demand(0, 0, now)
         assert activity.tests.ledger.least_at_server == 1
     assert activity.client_requests == 0
@@ -97,7 +97,7 @@ def test_only_a_few_counters_are_work(old: bytes, new: bytes, is_work: bool) -> 
 
 @pytest.mark.parametrize(("running", "usage", "is_work"), [(1, 0.6, True), (0, 0.6, False), (1, 0.4, False)])
 def test_without_flops_a_running_request_that_fills_the_cache_is_work(running, usage, is_work) -> None:
-    before = EngineReading(True, running=running, cache_usage=0.5)
+    before = EngineSample(True, running=running, cache_usage=0.5)
     assert replace(before, cache_usage=usage).has_computed_since(before) is is_work
 
 
@@ -110,8 +110,8 @@ def test_the_load_of_a_server_is_distributed_to_its_engines() -> None:
 
 
 def read(activity: EngineActivity, now: float, load: int, unfinished: int | None = None, **counters: float) -> None:
-    activity.tests.ledger.begin_reading()
-    activity.record_reading(replace(STILL, **counters), now)
+    activity.tests.ledger.begin_sample()
+    activity.record_sample(replace(STILL, **counters), now)
     activity.record_demand(load, load if unfinished is None else unfinished, now)
 
 
@@ -214,13 +214,13 @@ def test_a_test_that_waits_keeps_its_share_while_others_end() -> None:
     assert (activity.get_requests_stalled_s(8), activity.do_clients_succeed(8)) == (8, False)
 
 
-def test_a_test_that_ends_during_a_reading_may_be_counted_in_the_next() -> None:
+def test_a_test_that_ends_during_a_sample_may_be_counted_in_the_next() -> None:
     activity = EngineActivity()
     read(activity, 0, 8)
     for i in range(1, 51):
-        activity.tests.ledger.begin_reading()
+        activity.tests.ledger.begin_sample()
         answer_test(activity, 4 * i - 3)
-        activity.record_reading(replace(STILL, tokens=i - 1, successes=i - 1, flops=i), 4 * i - 2)
+        activity.record_sample(replace(STILL, tokens=i - 1, successes=i - 1, flops=i), 4 * i - 2)
         read(activity, 4 * i, 8, tokens=i, successes=i, flops=i + 1)
     assert activity.get_requests_stalled_s(200) == 200
 

@@ -8,8 +8,8 @@ from tests.programs.checks.engine_model import ROUTER_PERIOD_S, EngineModel, Req
 
 SEEDS = (*range(20), 43, 45)
 """The last two have a long pause between tests, and a router's test that is held back for long."""
-READING_S = 3
-"""The period of the readings, and their longest delay."""
+SAMPLE_S = 3
+"""The period of the samples, and their longest delay."""
 
 
 @pytest.fixture(params=SEEDS)
@@ -27,7 +27,7 @@ def test_the_figures_are_exactly_those_of_the_clients(engine):
     assert engine.shown.tokens == engine.true["client", "tokens"]
 
 
-def test_tests_are_no_traffic_even_if_they_begin_before_the_first_reading(engine):
+def test_tests_are_no_traffic_even_if_they_begin_before_the_first_sample(engine):
     engine.is_read = False
     engine.run(engine.random.randint(0, 9), tests_per_s=4)
     engine.is_read = True
@@ -44,7 +44,7 @@ def test_answered_tests_do_not_hide_stuck_clients(engine):
     def check():
         # The first test of a router after the last client may still be taken for one.
         true_s = engine.now - engine.worked_for_clients_at
-        assert engine.activity.get_requests_stalled_s(engine.now) >= true_s - ROUTER_PERIOD_S - READING_S
+        assert engine.activity.get_requests_stalled_s(engine.now) >= true_s - ROUTER_PERIOD_S - SAMPLE_S
 
     engine.run(60, tests_per_s=0.5, check=check)
 
@@ -53,7 +53,7 @@ def test_withdrawn_tests_do_not_hide_a_hang(engine):
     engine.run(20, clients_per_s=5, tests_per_s=2)
     engine.hangs = True
     engine.run(60, clients_per_s=1, tests_per_s=1)
-    assert engine.activity.get_stalled_s(engine.now) >= 60 - READING_S
+    assert engine.activity.get_stalled_s(engine.now) >= 60 - SAMPLE_S
 
 
 @pytest.mark.parametrize("work", [{"chunks": 99}, {"tokens": 99}], ids=["prompt", "answer"])

@@ -7,11 +7,11 @@ from aiohttp import web
 
 from tests.programs.checks.test_checks_answers import AnsweringServers
 from yrnode.programs.vllm.client import cache_counters
-from yrnode.programs.vllm.client.engine_metrics import EngineReading, parse_engine_metrics
+from yrnode.programs.vllm.client.engine_metrics import EngineSample, parse_engine_metrics
 from yrnode.programs.vllm.client.own_requests import NoRoom, OwnRequests
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS
 
-BUSY = EngineReading(True, running=4, cache_usage=0.5, has_waiting_reasons=True)
+BUSY = EngineSample(True, running=4, cache_usage=0.5, has_waiting_reasons=True)
 OLD = replace(BUSY, waiting=3, has_waiting_reasons=False)
 CASES = {
     "busy": (BUSY, {}, ""),
@@ -25,17 +25,17 @@ CASES = {
     "no reasons": (OLD, {}, "queue"),
     "no reasons, and nothing runs": (replace(OLD, running=0), {}, ""),
     "no reasons, and others overtake": (OLD, {"are_stuck": True}, ""),
-    "no metrics": (EngineReading(), {}, "no metrics"),
-    "no metrics and no clients": (EngineReading(), {"clients": 0}, ""),
+    "no metrics": (EngineSample(), {}, "no metrics"),
+    "no metrics and no clients": (EngineSample(), {"clients": 0}, ""),
 }
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_a_long_prompt_needs_room(name):
-    reading, facts, reason = CASES[name]
+    sample, facts, reason = CASES[name]
     refusal = ""
     try:
-        OwnRequests().admit_long_prompt("x" * 1000, reading, **{"clients": 7, "are_stuck": False} | facts)
+        OwnRequests().admit_long_prompt("x" * 1000, sample, **{"clients": 7, "are_stuck": False} | facts)
     except NoRoom as e:
         refusal = str(e)
     assert reason in refusal if reason else not refusal

@@ -207,7 +207,7 @@ def test_a_request_that_is_being_loaded_is_not_stuck_although_others_overtake_it
     for now in range(0, 100, PERIOD_S):
         loading.record_background_load(now)
         for engine in (loading, lost):
-            engine.overtaken.add_reading(1, now / 100, now)
+            engine.overtaken.add_sample(1, now / 100, now)
     assert (loading.are_requests_stuck(100), lost.are_requests_stuck(100)) == (False, True)
 
 

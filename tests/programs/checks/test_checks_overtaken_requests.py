@@ -21,7 +21,7 @@ def measure_age(requests: Requests, until: int = 200, tests=lambda now: 0) -> fl
     for now in range(until + 1):
         waiting = sum(at <= now < at + wait_s for at, wait_s in requests)
         answered_wait_s = sum(wait_s for at, wait_s in requests if at + wait_s <= now)
-        overtaken.add_reading(waiting, answered_wait_s, now, tests(now))
+        overtaken.add_sample(waiting, answered_wait_s, now, tests(now))
     return overtaken.waited_s
 
 
@@ -42,9 +42,9 @@ def test_the_age_of_the_oldest_request(requests: Requests, age_s: float) -> None
 
 def test_a_test_in_flight_neither_ends_nor_begins_a_wait():
     assert measure_age(STUCK + LIGHT, tests=lambda now: int(now % 10 == 5)) == measure_age(STUCK + LIGHT)
-    between_readings = [(at + 0.1, wait_s) for at, wait_s in LIGHT]
-    assert measure_age(STUCK + between_readings) > 190
-    assert measure_age(STUCK + between_readings, tests=lambda now: 1) == 0
+    between_samples = [(at + 0.1, wait_s) for at, wait_s in LIGHT]
+    assert measure_age(STUCK + between_samples) > 190
+    assert measure_age(STUCK + between_samples, tests=lambda now: 1) == 0
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 40))))

@@ -83,7 +83,7 @@ def is_confirmed(result: CheckResult) -> bool:
 async def test_a_working_service_gets_one_request_in_each_period(service):
     assert {result.status for result in await service.run(25)} == {OK}
     assert len(service.router.requests) == 3
-    assert not service.decode.readings
+    assert not service.decode.samples
 
 
 @pytest.mark.parametrize(("status", "body"), [(200, None), (200, {"choices": []}), (500, {"error": "no"})])
@@ -173,7 +173,7 @@ async def test_a_short_answer_to_another_check_does_not_end_a_failure(service):
     results = await service.run(4)
     service.decode.load = 0
     assert all(map(is_confirmed, results + await service.run(4)))
-    assert service.decode.readings
+    assert service.decode.samples
 
 
 @pytest.mark.parametrize(

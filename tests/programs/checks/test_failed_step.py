@@ -35,7 +35,7 @@ def log(monkeypatch):
 
 
 def find(search, stalled_s, now=NOW):
-    """The first probe begins the reading, and the second one has its result."""
+    """The first probe begins the search, and the second one has its result."""
     engine = SimpleNamespace(worked_at=now - stalled_s, stall_threshold_s=10.0, get_stalled_s=lambda _: stalled_s)
     search.find_exception("rank.log", "i", [engine], now)
     return search.find_exception("rank.log", "i", [engine], now)

@@ -42,8 +42,8 @@ def install(tmp_path, monkeypatch):
     return install
 
 
-def create_driver_below(root, driver_type, env, readings=None, _root=None):
-    return driver_type(env, readings, root)
+def create_driver_below(root, driver_type, env, report=None, _root=None):
+    return driver_type(env, report, root)
 
 
 @pytest.mark.parametrize(
@@ -89,11 +89,11 @@ def test_an_alarm_needs_an_operator_and_shows_its_code(install, fault, code):
     assert (found.severity, found.is_critical, found.blocks_start) == ("warning", True, False)
 
 
-def test_the_readings_for_a_temporary_container_have_the_code(install, tmp_path, monkeypatch):
+def test_the_report_for_a_temporary_container_has_the_code(install, tmp_path, monkeypatch):
     context = install(range(12, 16), format_table(range(12, 16), {13: "Alarm"}))
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
-    readings = host_driver.read_driver(SimpleNamespace(call=lambda function, *arguments: function(*arguments)))
-    (found,) = npus.check_npus(replace(context, driver=replace(readings, devices=[12, 13, 14, 15])))
+    report = host_driver.read_driver(SimpleNamespace(call=lambda function, *arguments: function(*arguments)))
+    (found,) = npus.check_npus(replace(context, driver=replace(report, devices=[12, 13, 14, 15])))
     assert "80E01801" in found.message
 
 

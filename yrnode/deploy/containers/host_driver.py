@@ -8,7 +8,7 @@ from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.host_facts import run_tools
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.programs.base.preflight.command import CommandResult, describe_exit, describe_timeout
-from yrnode.programs.base.preflight.finding import DriverReadings
+from yrnode.programs.base.preflight.finding import DriverReport
 from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 
@@ -18,7 +18,7 @@ _SEARCH_LISTS = {"PATH": npus.TOOL_PATH, "LD_LIBRARY_PATH": f"{_LIBRARIES}:{_LIB
 """The directories that the driver's tools need. A command over ssh does not read the profile that adds them."""
 
 
-def read_driver(connection: AgentConnection) -> DriverReadings:
+def read_driver(connection: AgentConnection) -> DriverReport:
     devices = npus.parse_device_names(map(os.path.basename, connection.call(agent.find, "/dev/davinci*")))
     results = _run_on_host(connection, [[npus.TOOL, "info"]])
     listed = [device for result in results.values() for device in parse_npu_info(result.output).values()]
@@ -27,7 +27,7 @@ def read_driver(connection: AgentConnection) -> DriverReadings:
     numbers = sorted({*devices, *(device.shown_number for device in listed)})
     for build_command in (npus.build_link_command, npus.build_address_command):
         results |= _run_on_host(connection, [build_command(npus.LINK_TOOL, number) for number in numbers])
-    return DriverReadings(devices, results)
+    return DriverReport(devices, results)
 
 
 def _run_on_host(connection: AgentConnection, commands: list[list[str]]) -> dict[str, CommandResult]:

@@ -57,9 +57,9 @@ def _is_shown(finding: Finding, is_trial: bool) -> bool:
     """
     if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE) or (is_trial and finding.is_unchecked):
         return True
-    is_reading = finding.severity is Severity.OK and finding.name in _OF_HARDWARE
+    is_of_hardware = finding.severity is Severity.OK and finding.name in _OF_HARDWARE
     return is_trial and (
-        is_reading or finding.name == lost_variables.NAME or finding.name.startswith(name_flag_check(""))
+        is_of_hardware or finding.name == lost_variables.NAME or finding.name.startswith(name_flag_check(""))
     )
 
 

@@ -31,7 +31,7 @@ from yrnode.deploy.ssh.connection import AgentConnection, get_last_line
 from yrnode.deploy.ssh.shell import ProgramFailed, Shell
 from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.errors import CommandFailed
-from yrnode.programs.base.preflight.finding import DriverReadings
+from yrnode.programs.base.preflight.finding import DriverReport
 
 T = TypeVar("T")
 _FIND_PROGRAM = f"""
@@ -90,7 +90,7 @@ class StagedMachine:
         """The programs of the host or the image that take the place of an earlier copy."""
         self.datasystem_problem = ""
         """Why the host gets no datasystem although it needs one, and what to do."""
-        self._driver: DriverReadings | None = None
+        self._driver: DriverReport | None = None
 
     @property
     def python(self) -> Path:
@@ -133,7 +133,7 @@ class StagedMachine:
             found.use_paths(self.supplies.container, paths)
             self.shell = found.enter_temporary() if found.moves else found.enter_running()
 
-    def read_driver(self) -> DriverReadings | None:
+    def read_driver(self) -> DriverReport | None:
         """Return the state of the host's NPUs, or None if the checks can read it themselves."""
         if not self.shell.is_temporary:
             return None

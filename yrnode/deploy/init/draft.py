@@ -120,7 +120,7 @@ def _choose_cache(
     blockers = _merge_blockers(machines, with_cache)
     without_cache = _inspect_hosts(machines, write("a trial")) if blockers else with_cache
     remaining = _merge_blockers(machines, without_cache)
-    # A message may differ only by a reading, such as the free space of a disk.
+    # A message may differ only by a measurement, such as the free space of a disk.
     removed = _count_blockers(with_cache) - _count_blockers(without_cache)
     causes = [finding.message for finding in blockers if finding.name in removed and finding not in remaining]
     causes += (f.message for f in _merge_findings(machines, with_cache) if f.advises_against_cache)

@@ -34,7 +34,7 @@ from yrnode.node.revisions.security import keep_generated_key
 from yrnode.node.revisions.startup import find_local_config, keep_reading
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 from yrnode.programs.base.preflight import ports
-from yrnode.programs.base.preflight.finding import DriverReadings, Finding, Severity, apply_warn_only
+from yrnode.programs.base.preflight.finding import DriverReport, Finding, Severity, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.node_facts import collect_node_facts
@@ -63,7 +63,7 @@ class InspectionRequest:
     is_trial: bool = False
     is_beside_daemon: bool = False
     """Whether the checks run in a temporary container, while the daemon may run in another one."""
-    driver: DriverReadings | None = None
+    driver: DriverReport | None = None
     is_stored: bool = False
     """Whether `text` is that of a revision, which may have keys that a new file must not have."""
     is_secured: bool = False

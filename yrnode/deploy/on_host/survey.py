@@ -21,7 +21,7 @@ from yrnode.deploy.on_host.environment import read_environment
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.preflight.command import run_command
-from yrnode.programs.base.preflight.finding import DriverReadings
+from yrnode.programs.base.preflight.finding import DriverReport
 from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
 from yrnode.programs.base.spec.memory import read_available_memory
 from yrnode.programs.vllm.preflight import model_files, npus
@@ -42,7 +42,7 @@ class SurveyRequest:
     model: Path
     user: str
     is_in_image: bool
-    driver: DriverReadings | None = None
+    driver: DriverReport | None = None
     pool_files: list[str] = field(default_factory=list)
 
 

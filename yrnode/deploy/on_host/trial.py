@@ -19,7 +19,7 @@ from yrnode.deploy.on_host.environment import read_environment
 from yrnode.deploy.on_host.inspection import InspectionRequest, inspect_node, parse_for_host, reject_other_host
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import find_secret_values
-from yrnode.programs.base.preflight.finding import DriverReadings
+from yrnode.programs.base.preflight.finding import DriverReport
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.known_secrets import create_redactor, list_file_secrets
@@ -95,8 +95,8 @@ def collect_node(request: CollectionRequest) -> list[dict[str, str]]:
     return [{"name": path, "text": data.decode()} for path, data in files.items()]
 
 
-def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
-    """Return the archive's files about the NPUs from the host's readings, because this container has no NPUs."""
+def _list_driver_sources(driver: DriverReport) -> dict[str, Source]:
+    """Return the archive's files about the NPUs from the host's driver report, because this container has no NPUs."""
     texts = {"host/devices": "".join(f"/dev/davinci{number}\n" for number in driver.devices)}
     for command, result in driver.results.items():
         tool = command.split()[0]

@@ -56,9 +56,9 @@ def _is_repeated(evidence: FeatureEvidence) -> bool:
 
 
 def add_hits(evidence: FeatureEvidence, hits: float, now: float) -> FeatureEvidence:
-    """Add a reading of the cache hits since the start.
+    """Add a sample of the cache hits since the start.
 
-    New ones prove the feature if the next reading of the log has no failed load.
+    New ones prove the feature if the next read of the log has no failed load.
     """
     # Old blocks still have hits while every save fails.
     has_failed_save = evidence.last_at > evidence.refuted_at and now - evidence.last_at < NEXT_SAVE_S

@@ -56,7 +56,7 @@ RULES = {
 
 
 def mark_low(uses: Iterable[ResourceUse], previous: Iterable[ResourceUse], now: float) -> tuple[ResourceUse, ...]:
-    """Return the new readings with the time since which each has been nearly used up."""
+    """Return the new uses with the time since which each has been nearly used up."""
     known = {use.key: use.low_since for use in previous}
     marked = []
     for use in uses:
@@ -69,7 +69,7 @@ def mark_low(uses: Iterable[ResourceUse], previous: Iterable[ResourceUse], now: 
 
 
 def list_present_uses(snapshot: Snapshot) -> list[ResourceUse]:
-    """Return the uses of resources, except those of instances that have ended since the last reading."""
+    """Return the uses of resources, except those of instances that have ended since the last sample."""
     uses = (*snapshot.resources, *snapshot.disk_uses)
     if not uses:
         return []

@@ -35,7 +35,7 @@ _START_CONDITIONS = {Condition.STARTING, Condition.UNKNOWN}
 
 @dataclass(frozen=True)
 class SituationWatch:
-    """One node's readings. A situation is None while the cluster starts. Times are monotonic seconds.
+    """What one node has observed. A situation is None while the cluster starts. Times are monotonic seconds.
 
     `grace_until`: the end of this daemon's start. `since`: of `present`. `unsettled_since`: None while `present` is
     the settled one.

@@ -100,7 +100,7 @@ class RankCacheHistory:
         """Oldest first."""
 
     def add_sample(self, process: object, counts: CacheCounts, now: float) -> None:
-        """Add a reading of the rank's counters.
+        """Add a sample of the rank's counters.
 
         `process`: any value that identifies the rank's process. The counters of another one begin at 0.
         """

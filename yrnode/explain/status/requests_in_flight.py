@@ -13,9 +13,9 @@ from yrnode.model.traffic import MAX_GAP_S
 def count_lost_requests(
     roles: Sequence[Affected], at: float, snapshot: Snapshot, holds_address: bool = False
 ) -> int | None:
-    """Count the requests that were in flight on the failed roles, by the last readings before `at`.
+    """Count the requests that were in flight on the failed roles, by the last samples before `at`.
 
-    Return None if the readings lack a group, or if the share of a router is not known.
+    Return None if the samples lack a group, or if the share of a router is not known.
     """
     layout = snapshot.router_layout
     groups = {role.name for role in roles if not role.node}
@@ -24,7 +24,7 @@ def count_lost_requests(
             groups.update(layout.groups)
         elif not layout.address and not groups:
             return None
-    readings = [(read_at, counts) for read_at, counts in snapshot.requests_in_flight if read_at <= at]
-    recent = [counts for read_at, counts in readings if readings[-1][0] - read_at <= MAX_GAP_S]
-    counts = {name: count for reading in recent for name, count in reading.items()}
+    samples = [(read_at, counts) for read_at, counts in snapshot.requests_in_flight if read_at <= at]
+    recent = [counts for read_at, counts in samples if samples[-1][0] - read_at <= MAX_GAP_S]
+    counts = {name: count for sample in recent for name, count in sample.items()}
     return sum(counts[name] for name in groups) if groups <= counts.keys() else None

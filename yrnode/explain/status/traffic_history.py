@@ -11,14 +11,14 @@ from yrnode.model.traffic import MAX_GAP_S, STEP_S, STEPS, WINDOW_S, Flow, NodeT
 
 _NO_FLOW = Flow()
 MAX_AGE_S = 25.0
-"""An idle engine is read every 10 s. One without a reading for this long has ended, or does not answer."""
+"""An idle engine is read every 10 s. One without a sample for this long has ended, or does not answer."""
 MIN_MEASURED_SHARE = 0.8
 """A step is complete if the daemon has run for this share of it."""
 
 
 @dataclass(frozen=True)
 class TrafficSample:
-    """The traffic between two readings, whose times are monotonic seconds. The gauges are those of the second one."""
+    """The traffic between two engine samples, at times in monotonic seconds. The gauges are those of the second."""
 
     since: float
     until: float

@@ -19,7 +19,7 @@ MAX_PROCESSES = 20_000
 MAX_CPU_S = 15.0
 """The limit of CPU time, which catches steps that take unusually long."""
 _CHARS_PER_STEP = 100
-_STEPS_PER_CLOCK_READING = 200
+_STEPS_PER_CLOCK_SAMPLE = 200
 
 
 class ScriptLimitError(UsageError):
@@ -35,14 +35,14 @@ class StepBudget:
         """The line that is being read."""
         self._steps = 0.0
         self._processes = 0
-        self._next_reading = 0.0
+        self._next_sample = 0.0
         self._deadline = time.process_time() + MAX_CPU_S
 
     def spend(self, steps: float = 1) -> None:
         self._steps += steps
-        if self._steps < self._next_reading:
+        if self._steps < self._next_sample:
             return
-        self._next_reading = self._steps + _STEPS_PER_CLOCK_READING
+        self._next_sample = self._steps + _STEPS_PER_CLOCK_SAMPLE
         self.require(self._steps <= MAX_STEPS, f"the scripts run more than {MAX_STEPS} commands and words")
         self.require(time.process_time() < self._deadline, f"the scripts need more than {MAX_CPU_S:.0f} s of CPU")
 

@@ -34,7 +34,7 @@ RECONNECT_S = 30.0
 
 
 @dataclass(frozen=True)
-class _Reading:
+class _FeatureSample:
     errors: dict[Feature, FeatureError]
     breaker: BreakerReport | None
     missing_protections: MissingProtections | None
@@ -50,14 +50,14 @@ class _WatchedRank:
     dependencies: set[tuple[str, str, int]] = field(default_factory=set)
     excused_until: float = -math.inf
 
-    def read_files(self, spec: ComponentSpec) -> _Reading:
+    def read_files(self, spec: ComponentSpec) -> _FeatureSample:
         report = read_breaker_report(spec) if spec.expects_breaker else None
         # With another store, a missing plug-in is only a missing protection, because no worker can stall the rank.
         if report is None and spec.expects_breaker and uses_datasystem(spec.argv):
             report = BreakerReport(defect=self._explain_missing_breaker(spec))
         missing = self.protections.list_missing() if self.protections else ()
         errors = find_feature_errors(self.output.read_new_lines())
-        return _Reading(errors, report, MissingProtections(missing, self.is_adopted) if missing else None)
+        return _FeatureSample(errors, report, MissingProtections(missing, self.is_adopted) if missing else None)
 
     def _explain_missing_breaker(self, spec: ComponentSpec) -> str:
         if self.is_adopted:
@@ -97,21 +97,21 @@ class FeatureWatch:
             watched = self._watched[rank.instance]
             if rank.pid and watched.protections is None:
                 watched.protections = RankProtections(rank.spec, rank.pid)
-        readings = await self._lane.run(lambda: [self._watched[rank.instance].read_files(rank.spec) for rank in due])
+        samples = await self._lane.run(lambda: [self._watched[rank.instance].read_files(rank.spec) for rank in due])
         snapshot = self._state.create_snapshot(time.monotonic())
-        for rank, reading in zip(due, readings, strict=True):
-            self._update_evidence(rank, reading, snapshot)
+        for rank, sample in zip(due, samples, strict=True):
+            self._update_evidence(rank, sample, snapshot)
 
     def _begin_watch(self, rank: ComponentView) -> _WatchedRank:
         features = {feature: FeatureEvidence(feature) for feature in list_features(rank.spec.argv)}
         output = OutputReader(rank.spec.log_file, rank.instance)
         return _WatchedRank(output, features, time.monotonic(), is_adopted=rank.instance in self._adopted)
 
-    def _update_evidence(self, rank: ComponentView, reading: _Reading, snapshot: Snapshot) -> None:
+    def _update_evidence(self, rank: ComponentView, sample: _FeatureSample, snapshot: Snapshot) -> None:
         now = snapshot.now
         watched = self._watched[rank.instance]
         watched.compare_dependencies(rank, snapshot)
-        report = reading.breaker
+        report = sample.breaker
         if report is not None:
             report = replace(report, last_error=self._redact(report.last_error), defect=self._redact(report.defect))
         for feature, previous in watched.features.items():
@@ -120,10 +120,10 @@ class FeatureWatch:
                 baseline = rank.active_breaker or (report if watched.is_adopted else BreakerReport())
                 evidence = add_report(previous, baseline, report, now)
             else:
-                evidence = self._add_log(rank, previous, reading.errors.get(feature), now)
+                evidence = self._add_log(rank, previous, sample.errors.get(feature), now)
                 evidence = add_stall(evidence, rank, now)
             watched.features[feature] = rule.forget_errors(evidence, now, is_excused=now < watched.excused_until)
-        self._state.record_plugins(rank.name, rank.instance, report, reading.missing_protections)
+        self._state.record_plugins(rank.name, rank.instance, report, sample.missing_protections)
         self._publish_evidence(rank)
 
     def _add_log(
@@ -145,8 +145,8 @@ class FeatureWatch:
 
         vLLM has one counter for the tokens that any connector has supplied, to tests and to clients.
         """
-        samples = self._history.ranks.get(rank.name)
-        latest = samples.latest if samples else None
+        history = self._history.ranks.get(rank.name)
+        latest = history.latest if history else None
         # An earlier sample may be of the previous instance.
         hits = latest.counts.external_hits if latest and latest.at >= self._watched[rank.instance].since else 0.0
         if rank.spec.get_params("canary", PromptParams)["is_decode"]:

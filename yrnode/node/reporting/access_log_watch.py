@@ -25,7 +25,7 @@ INCOMPLETE = "its access log lacks requests of the last minute"
 
 
 @dataclass(frozen=True)
-class LogReading:
+class LogSample:
     """What the log has shown at a time on the wall clock. `gap_until`: the end of the latest time that it lacks."""
 
     at: float
@@ -45,7 +45,7 @@ class AccessLogFollower:
         self._read_at: float | None = None
         self._gap_until = 0.0
 
-    def read(self, now: float, *, is_dropping: bool = False) -> LogReading:
+    def read(self, now: float, *, is_dropping: bool = False) -> LogSample:
         """Read the new lines. `is_dropping`: since the last call, the relay has failed to write some."""
         with reader.open_log(self._directory) as files:
             if self._read_at is None and (beginning := reader.find_beginning(self._directory, files)):
@@ -55,7 +55,7 @@ class AccessLogFollower:
             self._add_gap(self._read_at or now, now, now)
         self._read_at = now
         traffic = self._traffic
-        return LogReading(
+        return LogSample(
             now, traffic.sum_traffic(now), traffic.count_failures(), traffic.list_failures(), self._gap_until
         )
 
@@ -77,7 +77,7 @@ class AccessLogWatch:
     get_cluster: Callable[[], Cluster]
     directory: Path
     _follower: AccessLogFollower = field(init=False)
-    _reading: LogReading | None = None
+    _sample: LogSample | None = None
     _error: str = ""
     _dropped_lines: int | None = None
 
@@ -94,7 +94,7 @@ class AccessLogWatch:
         earlier, self._dropped_lines = self._dropped_lines, self.state.dropped_access_lines.get("disk")
         is_dropping = earlier is not None and (self._dropped_lines or 0) > earlier
         try:
-            self._reading = await asyncio.to_thread(self._follower.read, time.time(), is_dropping=is_dropping)
+            self._sample = await asyncio.to_thread(self._follower.read, time.time(), is_dropping=is_dropping)
         except OSError as e:
             self._error = f"its access log cannot be read: {e.strerror or e}"
         else:
@@ -105,13 +105,13 @@ class AccessLogWatch:
         if not self.has_relay():
             return report
         problem = self._find_problem(now)
-        if (reading := self._reading) is None or now - reading.at > MAX_GAP_S:
+        if (sample := self._sample) is None or now - sample.at > MAX_GAP_S:
             return replace(report, log_problem=problem)
         return replace(
             report,
-            clients=None if problem else reading.clients,
-            failed_count=reading.failed_count,
-            failed_requests=tuple(map(self._redact_request, reading.failed_requests)),
+            clients=None if problem else sample.clients,
+            failed_count=sample.failed_count,
+            failed_requests=tuple(map(self._redact_request, sample.failed_requests)),
             log_problem=problem,
         )
 
@@ -121,9 +121,9 @@ class AccessLogWatch:
             return OFF
         if self._error:
             return self._error
-        if self._reading is None or now - self._reading.at > MAX_GAP_S:
+        if self._sample is None or now - self._sample.at > MAX_GAP_S:
             return NOT_READ
-        return INCOMPLETE if now - self._reading.gap_until < WINDOW_S else ""
+        return INCOMPLETE if now - self._sample.gap_until < WINDOW_S else ""
 
     def _redact_request(self, request: FailedRequest) -> FailedRequest:
         """Remove a secret that a client has put in the wrong place."""

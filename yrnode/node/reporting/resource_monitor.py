@@ -18,7 +18,7 @@ from yrnode.process.control_group import ControlGroup
 MIN_PERIOD_S = 5.0
 MAX_PERIOD_S = 60.0
 CPU_SHARE = 0.002
-"""Between these limits, the period is so long that the readings take this share of one core."""
+"""Between these limits, the period is so long that the samples take this share of one core."""
 
 
 async def monitor_resources(state: NodeState, control_group: ControlGroup) -> None:
@@ -27,12 +27,12 @@ async def monitor_resources(state: NodeState, control_group: ControlGroup) -> No
         await asyncio.sleep(period_s)
         views = state.components.values()
         instances = [view for view in views if view.pid and view.state in RUNNING and view.exit_cause is None]
-        uses, cpu_s = await asyncio.to_thread(_time_reading, instances, control_group)
+        uses, cpu_s = await asyncio.to_thread(_take_timed_sample, instances, control_group)
         record_uses(state, uses)
         period_s = min(max(cpu_s / CPU_SHARE, MIN_PERIOD_S), MAX_PERIOD_S)
 
 
-def _time_reading(instances: Sequence[ComponentView], group: ControlGroup) -> tuple[list[ResourceUse], float]:
+def _take_timed_sample(instances: Sequence[ComponentView], group: ControlGroup) -> tuple[list[ResourceUse], float]:
     began_s = time.thread_time()
     return read_resources(instances, group), time.thread_time() - began_s
 

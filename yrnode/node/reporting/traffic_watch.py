@@ -21,7 +21,7 @@ from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
 PERIOD_S = 2.0
-KEPT_READINGS = 60
+KEPT_SAMPLES = 60
 UNEVEN_S = WINDOW_S
 """A difference must last this long, because the rates of a replica that has just joined cover a shorter time."""
 _MAY_HAVE_REQUESTS = (ComponentState.READY, ComponentState.UNHEALTHY, ComponentState.STOPPING)
@@ -70,7 +70,7 @@ class TrafficWatch:
             if (total := sum_traffic(reports[node][name] for node in found))
         }
         counts = {name: total.running + total.waiting for name, total in traffic.items()}
-        state.requests_in_flight = (*state.requests_in_flight, (time.monotonic(), counts))[-KEPT_READINGS:]
+        state.requests_in_flight = (*state.requests_in_flight, (time.monotonic(), counts))[-KEPT_SAMPLES:]
         # All nodes with clients would find the same.
         self._compare_replicas(traffic if busy[:1] == [state.node_name] else {})
 
@@ -82,7 +82,7 @@ class TrafficWatch:
     def _list_busy_nodes(self, nodes: list[str], reports: Reports) -> list[str]:
         """Return the nodes that have had clients recently.
 
-        A prefill rank has requests only in some of the readings.
+        A prefill rank has requests only in some of the samples.
         """
         now = time.monotonic()
         self._busy_at |= {

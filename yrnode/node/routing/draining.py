@@ -45,7 +45,7 @@ from yrnode.policy.routing.backends import find_drain_end
 from yrnode.programs.router.router_api import RouterClient, RouterError, RouterUnreachable
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
-    EngineReading,
+    EngineSample,
     count_unfinished_requests,
     read_engines,
 )
@@ -311,38 +311,38 @@ async def count_pending_transfers(
 
     A prefill rank has answered a request before decode fetches its blocks, so a drain has to wait for that too.
     Held blocks alone are no reason to wait, because those of an aborted request stay for minutes. Only the requests
-    that wait at decode during its first reading can need them. A goal is the number of requests that a decode server
+    that wait at decode during its first sample can need them. A goal is the number of requests that a decode server
     has admitted when these are through.
     """
     targets = {name: list_decode_groups(cluster, name) for name in groups if name in cluster.groups}
     prefill = await _read_groups(http, cluster, (name for name, decode in targets.items() if decode), lost_nodes)
-    if not any(reading is None or reading.cache_usage for reading in prefill.values()):
+    if not any(sample is None or sample.cache_usage for sample in prefill.values()):
         return 0, goals
     decode = await _read_groups(http, cluster, {name for names in targets.values() for name in names}, lost_nodes)
     goals = dict(goals)
     pending = 0
-    for url, reading in decode.items():
-        if reading is not None:
-            admitted = reading.successes + reading.engine_errors + reading.running
-            goal = goals.setdefault(url, admitted + reading.waiting)
-            pending += max(0, min(reading.waiting, int(goal - admitted)))
+    for url, sample in decode.items():
+        if sample is not None:
+            admitted = sample.successes + sample.engine_errors + sample.running
+            goal = goals.setdefault(url, admitted + sample.waiting)
+            pending += max(0, min(sample.waiting, int(goal - admitted)))
     return None if None in decode.values() else pending, goals
 
 
 async def _read_groups(
     http: aiohttp.ClientSession, cluster: Cluster, groups: Iterable[str], lost_nodes: Collection[str]
-) -> dict[str, EngineReading | None]:
+) -> dict[str, EngineSample | None]:
     backends = (backend for name in groups for backend in list_group_backends(cluster, name))
     urls = [backend.url for backend in backends if backend.node not in lost_nodes]
     return dict(zip(urls, await asyncio.gather(*(_read_server(http, url) for url in urls)), strict=True))
 
 
-async def _read_server(http: aiohttp.ClientSession, url: str) -> EngineReading | None:
+async def _read_server(http: aiohttp.ClientSession, url: str) -> EngineSample | None:
     """Read a server's metrics, or return None if it may only be busy. One that does not run transfers nothing."""
     try:
-        [reading] = await read_engines(http, url, (), REQUEST_TIMEOUT_S)
+        [sample] = await read_engines(http, url, (), REQUEST_TIMEOUT_S)
     except aiohttp.ClientConnectorError as e:
-        return EngineReading() if isinstance(e.os_error, ConnectionRefusedError) else None
+        return EngineSample() if isinstance(e.os_error, ConnectionRefusedError) else None
     except READ_ERRORS:
         return None
-    return reading
+    return sample

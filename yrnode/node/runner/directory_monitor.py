@@ -32,7 +32,7 @@ REPORT_AFTER_S = 5.0
 
 
 @dataclass(frozen=True)
-class _DiskReading:
+class _DiskSample:
     path: Path
     device: str
     uses: list[ResourceUse]
@@ -48,7 +48,7 @@ class DirectoryMonitor:
         self._get_cluster = get_cluster
         self._watchers: dict[str, DirectoryWatcher] = {}
         self._recorded: dict[str, CheckResult] = {}
-        self._readings: dict[str, _DiskReading] = {}
+        self._samples: dict[str, _DiskSample] = {}
         self._full_disks: dict[str, str] = {}
         """The device of each directory that has the problem `disk-full`. One directory stands for its device."""
         self._own = layout.get_node_directories(get_cluster(), node_state.node_name)
@@ -93,7 +93,7 @@ class DirectoryMonitor:
             make_passable(path)
         device = disk.get_device(path)
         _, writer = self.disk_growth.find_fastest_writer(device)
-        self._readings[key] = _DiskReading(path, str(device or path), disk.read_disk_uses(key, path, writer))
+        self._samples[key] = _DiskSample(path, str(device or path), disk.read_disk_uses(key, path, writer))
         return disk.probe_directory(key, path, writer)
 
     async def _read_watchers(self) -> None:
@@ -125,7 +125,7 @@ class DirectoryMonitor:
         self._full_disks.pop(key, None)
         is_repeated = False
         if kind is Reason.DISK_FULL and result.status is CheckStatus.FAIL:
-            device = self._readings[key].device
+            device = self._samples[key].device
             is_repeated = device in self._full_disks.values()
             if not is_repeated:
                 self._full_disks[key] = device
@@ -134,11 +134,11 @@ class DirectoryMonitor:
     def _publish_disks(self, now: float) -> None:
         """Record the use of each file system, which is named after its first directory."""
         state = self._node_state
-        readings = [self._readings[key] for key in reversed(self._watchers) if key in self._readings]
-        uses = {use.key: use for reading in readings for use in reading.uses}
+        samples = [self._samples[key] for key in reversed(self._watchers) if key in self._samples]
+        uses = {use.key: use for sample in samples for use in sample.uses}
         state.disk_uses = mark_low(uses.values(), state.disk_uses, now)
-        full = (reading for reading in readings if reading.device in self._full_disks.values())
-        state.full_directories = {str(reading.path): reading.device for reading in full}
+        full = (sample for sample in samples if sample.device in self._full_disks.values())
+        state.full_directories = {str(sample.path): sample.device for sample in full}
 
     async def close(self) -> None:
         for watcher in self._watchers.values():

@@ -16,7 +16,7 @@ from yrnode.model.check_result import fail, ok
 from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import PAST_STARTUP
-from yrnode.model.npu import Npu, NpuReading
+from yrnode.model.npu import Npu, NpuSample
 from yrnode.model.snapshot import NodeProblem
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
@@ -104,7 +104,7 @@ class HostWatch:
         self._records: dict[str, dict[HostCheck, CheckRecord]] = {}
         self._failing: set[str] = set()
         self._changes: list[Finding] = []
-        self._npus: NpuReading | None = None
+        self._npus: NpuSample | None = None
         self._due_at = 0.0
 
     def is_due(self) -> bool:
@@ -160,8 +160,8 @@ class HostWatch:
         return faults if is_failing else [], changes
 
     def _record_npus(self, devices: tuple[Npu, ...]) -> None:
-        """Keep the latest reading of the NPUs. This runs in the thread of a check."""
-        self._npus = NpuReading(devices, time.monotonic())
+        """Keep the latest sample of the NPUs. This runs in the thread of a check."""
+        self._npus = NpuSample(devices, time.monotonic())
 
     def _report_findings(self, faults: list[Finding], changes: list[Finding]) -> None:
         state = self.state

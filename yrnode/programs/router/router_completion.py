@@ -247,7 +247,7 @@ class RouterCompletionCheck(Check):
             [after] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
         except READ_ERRORS:
             return False
-        has_queue = all(reading.waiting > reading.deferred for reading in (before, after))
+        has_queue = all(sample.waiting > sample.deferred for sample in (before, after))
         generates = after.tokens - before.tokens > after.successes - before.successes
         return generates or (has_queue and after.has_computed_since(before))
 
@@ -256,8 +256,8 @@ class RouterCompletionCheck(Check):
         load = None
         with contextlib.suppress(*READ_ERRORS):
             load = await run_with_timeout(read_load(self.context.http, server.url), READ_TIMEOUT_S)
-            [reading] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
-            if reading.has_metrics:
+            [sample] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
+            if sample.has_metrics:
                 return False
         return bool(load)
 

@@ -20,7 +20,7 @@ class WorkMeter:
     def __init__(self) -> None:
         self._ticks: dict[int, int] = {}
         self._used: deque[tuple[float, float]] = deque()
-        """When the processes were read, and their CPU seconds since the reading before."""
+        """When the processes were read, and their CPU seconds since the sample before."""
 
     def detect_work(self, processes: Iterable[ProcessInfo], now: float) -> bool:
         """Whether they use CPU time, start programs or wait for a disk. Without any, the work cannot be seen."""

@@ -133,7 +133,7 @@ def apply_warn_only(findings: Iterable[Finding], cluster: Cluster) -> list[Findi
 
 
 @dataclass(frozen=True)
-class DriverReadings:
+class DriverReport:
     """The state of a host's NPUs, for checks in a container that has none."""
 
     devices: list[int]
@@ -154,7 +154,7 @@ class PreflightContext:
     """Where /proc and /usr are found."""
     is_trial: bool = False
     """A deployment that yrnode has not started still serves here. No advice may lead to its end."""
-    driver: DriverReadings | None = None
+    driver: DriverReport | None = None
     record_npus: Callable[[tuple[Npu, ...]], None] | None = None
     """Gets the NPUs that a check has read, so that the driver's tool need not run again to show them."""
     has_served: Callable[[str], bool] = field(default=lambda _: False)

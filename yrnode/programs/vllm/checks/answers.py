@@ -153,7 +153,7 @@ class AnswersCheck(ProbingCheck):
         A round of probes takes several blocks and seats, which clients may need.
         """
         activity = self.get_activity(subject)
-        return not (activity.client_requests and activity.reading and describe_lack_of_room(activity.reading))
+        return not (activity.client_requests and activity.sample and describe_lack_of_room(activity.sample))
 
     def _begin_instance(self) -> list[str]:
         """Return all kinds. Failed ones are tried again, because the previous instance may have been damaged."""

@@ -96,10 +96,10 @@ class CanaryCheck(PeriodicCompletionCheck):
         if not self.params.get("idle", True):
             # A headless server has no check of its progress, which would show that its engines work for clients.
             server = self.server
-            activity.tests.ledger.begin_reading()
+            activity.tests.ledger.begin_sample()
             with contextlib.suppress(*READ_ERRORS):
-                [reading] = await read_engines(self.context.http, server.url, server.ranks, READ_HEAD_TIMEOUT_S)
-                activity.record_reading(reading, self.get_time())
+                [sample] = await read_engines(self.context.http, server.url, server.ranks, READ_HEAD_TIMEOUT_S)
+                activity.record_sample(sample, self.get_time())
         return await self._test_engine(subject, activity)
 
     async def probe_running(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
@@ -118,7 +118,7 @@ class CanaryCheck(PeriodicCompletionCheck):
         if elapsed_s >= suspicious_s and (activity.client_errors or activity.get_stalled_s(now) >= suspicious_s):
             return await self._test_engine(subject, activity)
         if elapsed_s >= self.params["idle_s"]:
-            has_queue = activity.reading is not None and activity.reading.waiting > 0
+            has_queue = activity.sample is not None and activity.sample.waiting > 0
             if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
                 return self._skip_canary(f"{activity.client_requests} in flight, making progress")
             group = self.params["group"]
@@ -159,7 +159,7 @@ class CanaryCheck(PeriodicCompletionCheck):
         delay_s = time.monotonic() - started_at - timeout_s
         if delay_s > MAX_TIMER_DELAY_S:
             return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
-        # The first reading after an idle time may show work from before the canary.
+        # The first sample after an idle time may show work from before the canary.
         if activity.worked_at > sent_at + timeout_s / 2 or activity.may_be_in_step(self.get_time()):
             detail = f"canary: no token within {timeout_s:g} s, but other requests make progress"
             return unknown(detail, passes_gate=True, queued=1)

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from yrnode.process.process_table import ProcessInfo
-from yrnode.programs.vllm.client.engine_metrics import EngineReading
+from yrnode.programs.vllm.client.engine_metrics import EngineSample
 from yrnode.programs.vllm.client.own_requests import OwnRequests
 from yrnode.programs.vllm.client.request_ledger import Counts, Shares
 
@@ -36,8 +36,8 @@ class OvertakenRequests:
     _updated_at: float | None = None
     _answered_wait_s: float = 0.0
 
-    def add_reading(self, waiting: int, answered_wait_s: float, now: float, tests: int = 0) -> None:
-        """Update the wait from a new reading. `answered_wait_s`: the engine's sum of all times to the first token.
+    def add_sample(self, waiting: int, answered_wait_s: float, now: float, tests: int = 0) -> None:
+        """Update the wait from a new sample. `answered_wait_s`: the engine's sum of all times to the first token.
 
         The engine may not count yrnode's `tests` in flight as waiting, so they neither begin nor end a wait.
         """
@@ -63,7 +63,7 @@ class EngineActivity:
     `client_requests`: in flight, without tests. `missed_canaries`, `lost_retrievals`: consecutive ones without an
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
-    `lacks_metrics`: it answers, but without those of the engine, so `reading` may be old. `stepped_at`: when the
+    `lacks_metrics`: it answers, but without those of the engine, so `sample` may be old. `stepped_at`: when the
     engine last showed that no step blocks it. `group`: all engines of its group on this node, by name.
     """
 
@@ -72,7 +72,7 @@ class EngineActivity:
     process_stopped: bool = False
     is_asleep: bool = False
     is_silent: bool = False
-    reading: EngineReading | None = None
+    sample: EngineSample | None = None
     lacks_metrics: bool = False
     lacks_handoff: bool = False
     """The check `handoff` runs, and has not passed yet."""
@@ -207,29 +207,29 @@ class EngineActivity:
             return math.inf
         return min(since, now) if begins else since
 
-    def record_reading(self, reading: EngineReading, now: float) -> None:
-        """Record a new reading of the engine. `RequestLedger.begin_reading` must precede the request for it."""
-        before = self.reading if self.reading and self.reading.has_metrics == reading.has_metrics else reading
+    def record_sample(self, sample: EngineSample, now: float) -> None:
+        """Record a new sample of the engine. `RequestLedger.begin_sample` must precede the request for it."""
+        before = self.sample if self.sample and self.sample.has_metrics == sample.has_metrics else sample
         previous_at = min(self._read_at, now)
-        if self.lacks_metrics and reading.has_metrics and before is reading:
-            # There is no earlier reading that could show what the engine has done meanwhile.
+        if self.lacks_metrics and sample.has_metrics and before is sample:
+            # There is no earlier sample that could show what the engine has done meanwhile.
             self._demand_since = self._clients_since = math.inf
-        self.reading = reading
-        self.lacks_metrics = not reading.has_metrics
+        self.sample = sample
+        self.lacks_metrics = not sample.has_metrics
         self._read_at = now
-        rise = reading.count_rise_since(before)
+        rise = sample.count_rise_since(before)
         shares = self.tests.ledger.divide_rise(rise, now - previous_at)
-        if reading.waiting != before.waiting:
+        if sample.waiting != before.waiting:
             self.stepped_at = now
-        if reading.engine_errors > before.engine_errors:
+        if sample.engine_errors > before.engine_errors:
             self.engine_error_at = now
         if (rise - shares.tests).has_output:
             self._unexplained_at = now
         self._record_output(shares, were_stuck=self._are_only_tests_answered(previous_at))
-        if reading.has_computed_since(before):
-            self._step_s = self.get_stalled_s(now) if reading.running else 0.0
+        if sample.has_computed_since(before):
+            self._step_s = self.get_stalled_s(now) if sample.running else 0.0
             self.record_answer(now)
-            if self._computes_for_clients(before, reading, rise):
+            if self._computes_for_clients(before, sample, rise):
                 self.worked_for_clients_at = now
         self._record_outcomes(shares.clients, now, has_lost_answers=rise.successes < rise.requests)
 
@@ -242,15 +242,15 @@ class EngineActivity:
             self.worked_for_clients_at = max(self.worked_for_clients_at, self._unexplained_at)
         self._presumed_work_at = self._unexplained_at if shares.held.has_output and not were_stuck else -math.inf
 
-    def _computes_for_clients(self, before: EngineReading, reading: EngineReading, rise: Counts) -> bool:
+    def _computes_for_clients(self, before: EngineSample, sample: EngineSample, rise: Counts) -> bool:
         """Whether new work was for clients, even if none of its output is theirs."""
         if not rise.tokens and not rise.requests:
             # Hardly any test is long enough for chunks.
-            return bool(reading.running or self.client_requests)
+            return bool(sample.running or self.client_requests)
         tests = self.tests.ledger.most_at_server
-        running = min(before.running, reading.running)
-        prompt_grows = running > self.tests.ledger.in_flight and reading.cache_usage > before.cache_usage
-        has_queue = reading.has_waiting_reasons and reading.waiting - reading.deferred > tests
+        running = min(before.running, sample.running)
+        prompt_grows = running > self.tests.ledger.in_flight and sample.cache_usage > before.cache_usage
+        has_queue = sample.has_waiting_reasons and sample.waiting - sample.deferred > tests
         return prompt_grows or (running > 0 and has_queue)
 
     def _record_outcomes(self, clients: Counts, now: float, *, has_lost_answers: bool) -> None:

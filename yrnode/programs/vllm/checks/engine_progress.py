@@ -32,7 +32,7 @@ from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.completion import describe_response
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
-    EngineReading,
+    EngineSample,
     distribute_load,
     may_be_before,
     parse_metrics_by_engine,
@@ -47,10 +47,10 @@ from yrnode.util.timing import run_with_timeout
 OVERTAKEN_PERIODS = 30
 CLIENT_ERRORS = 5
 """Fewer failed requests may be faulty themselves."""
-IDLE_READING_PERIOD_S = 10.0
+IDLE_SAMPLE_PERIOD_S = 10.0
 """How often the metrics of an idle rank are read. Short requests may come and go between two probes."""
-LATE_READING_S = 60.0
-"""An overloaded API server answers late, so a reading continues beyond its probe, for up to this time."""
+LATE_SAMPLE_S = 60.0
+"""An overloaded API server answers late, so sampling continues beyond its probe, for up to this time."""
 WAIT_SHARE = 0.8
 """The share of the check's timeout in which it waits. The rest is for its result."""
 FILES_SHARE = 0.1
@@ -70,7 +70,7 @@ class EngineProgressCheck(RankCheck):
     """
 
     params: ProgressParams
-    _reading: asyncio.Task[None] | None = None
+    _sampling: asyncio.Task[None] | None = None
     _metrics_read_at = -math.inf
     _metrics_error = ""
     _was_busy = True
@@ -88,7 +88,7 @@ class EngineProgressCheck(RankCheck):
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activities = self.list_engines(subject)
         self._configure(activities)
-        error = await self._await_reading(subject, activities)
+        error = await self._await_sample(subject, activities)
         await asyncio.gather(self._read_copies(activities), self._read_stalls(activities))
         now = self.get_time()
         results = [self._evaluate(activity, error, now) for activity in activities]
@@ -116,20 +116,20 @@ class EngineProgressCheck(RankCheck):
         if len(activities) == 1:
             self.shared.owners[self.params["url"]] = activities[0].tests
 
-    async def _await_reading(self, subject: CheckSubject, activities: list[EngineActivity]) -> str:
+    async def _await_sample(self, subject: CheckSubject, activities: list[EngineActivity]) -> str:
         """Return why the server has not answered, or an empty string."""
         began_at = self.get_time()
-        if self._reading is None:
-            self._reading = asyncio.create_task(run_with_timeout(self._read(subject, activities), LATE_READING_S))
-        reading = self._reading
+        if self._sampling is None:
+            self._sampling = asyncio.create_task(run_with_timeout(self._read(subject, activities), LATE_SAMPLE_S))
+        sampling = self._sampling
         half_s = WAIT_SHARE * self.spec.timeout_s / 2
-        await asyncio.wait([reading], timeout=half_s)
+        await asyncio.wait([sampling], timeout=half_s)
         try:
-            if not reading.done():
-                await self._await_late_reading(reading, activities, half_s)
-            if reading.done():
-                self._reading = None
-                reading.result()
+            if not sampling.done():
+                await self._await_late_sample(sampling, activities, half_s)
+            if sampling.done():
+                self._sampling = None
+                sampling.result()
         except READ_ERRORS as e:
             for activity in activities:
                 activity.is_silent = isinstance(e, asyncio.TimeoutError)
@@ -137,16 +137,16 @@ class EngineProgressCheck(RankCheck):
             return f"{UNREADABLE}: {describe_request_error(e)}"
         return ""
 
-    async def _await_late_reading(
-        self, reading: asyncio.Task[None], activities: list[EngineActivity], timeout_s: float
+    async def _await_late_sample(
+        self, sampling: asyncio.Task[None], activities: list[EngineActivity], timeout_s: float
     ) -> None:
         """Wait for metrics that are late.
 
         A server that answers another request meanwhile only lacks its metrics. Raises one of READ_ERRORS.
         """
         request = run_with_timeout(self._read_load(), timeout_s)
-        load, _ = await asyncio.gather(request, asyncio.wait([reading], timeout=timeout_s), return_exceptions=True)
-        if reading.done():
+        load, _ = await asyncio.gather(request, asyncio.wait([sampling], timeout=timeout_s), return_exceptions=True)
+        if sampling.done():
             return
         if isinstance(load, BaseException):
             raise load
@@ -157,16 +157,16 @@ class EngineProgressCheck(RankCheck):
         http = self.context.http
         url = self.params["url"]
         for activity in activities:
-            activity.tests.ledger.begin_reading()
+            activity.tests.ledger.begin_sample()
         load = await self._read_load() if self.params["load"] else None
         is_busy = load != 0 or not subject.is_ready or any(a.canary_fails or a.client_errors for a in activities)
-        is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_READING_PERIOD_S
-        page, readings = await self._read_metrics(activities) if is_due else (b"", None)
-        if is_due and readings is None and self.params["load"]:
+        is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_SAMPLE_PERIOD_S
+        page, samples = await self._read_metrics(activities) if is_due else (b"", None)
+        if is_due and samples is None and self.params["load"]:
             # The failure may have taken long, and the load is now the only sign of a queue.
             load = await self._read_load()
         self._was_busy, now = is_busy, self.get_time()
-        self._record_demand(activities, load, readings)
+        self._record_demand(activities, load, samples)
         if is_due:
             self._metrics_read_at = now
             self._record_figures(subject, activities, page)
@@ -183,22 +183,22 @@ class EngineProgressCheck(RankCheck):
         except FORM_ERRORS:
             return None
 
-    async def _read_metrics(self, activities: list[EngineActivity]) -> tuple[bytes, list[EngineReading] | None]:
-        """Record the readings, and return them with their page."""
+    async def _read_metrics(self, activities: list[EngineActivity]) -> tuple[bytes, list[EngineSample] | None]:
+        """Record the samples, and return them with their page."""
         request = send_request(self.context.http, "GET", f"{self.params['url']}/metrics", MAX_PAGE_BYTES)
         try:
-            status, page = await run_with_timeout(request, WAIT_SHARE * LATE_READING_S)
+            status, page = await run_with_timeout(request, WAIT_SHARE * LATE_SAMPLE_S)
             if status != 200:
                 raise ValueError(describe_response(status, decode_body(page)))
-            readings = parse_metrics_by_engine(page, self._ranks)
+            samples = parse_metrics_by_engine(page, self._ranks)
         except READ_ERRORS as e:
             self._record_missing_metrics(activities, describe_request_error(e))
             return b"", None
-        for activity, reading in zip(activities, readings, strict=True):
-            activity.record_reading(reading, self.get_time())
-        is_as_expected = self.params.get("without_stats") or all(reading.has_metrics for reading in readings)
+        for activity, sample in zip(activities, samples, strict=True):
+            activity.record_sample(sample, self.get_time())
+        is_as_expected = self.params.get("without_stats") or all(sample.has_metrics for sample in samples)
         self._metrics_error = "" if is_as_expected else f"{UNREADABLE}: the page has no engine metrics"
-        return page, readings
+        return page, samples
 
     def _record_missing_metrics(self, activities: list[EngineActivity], reason: str) -> None:
         self._metrics_error = f"{UNREADABLE}: {reason}"
@@ -206,17 +206,17 @@ class EngineProgressCheck(RankCheck):
             activity.lacks_metrics = True
 
     def _record_demand(
-        self, activities: list[EngineActivity], load: int | None, readings: list[EngineReading] | None
+        self, activities: list[EngineActivity], load: int | None, samples: list[EngineSample] | None
     ) -> None:
         now = self.get_time()
-        readings = readings or [EngineReading()] * len(activities)
-        loads = distribute_load(load, [reading.unfinished for reading in readings])
-        for activity, in_flight, reading in zip(activities, loads, readings, strict=True):
+        samples = samples or [EngineSample()] * len(activities)
+        loads = distribute_load(load, [sample.unfinished for sample in samples])
+        for activity, in_flight, sample in zip(activities, loads, samples, strict=True):
             activity.is_silent = False
-            activity.record_demand(in_flight, reading.unfinished, now, is_known=load is not None)
+            activity.record_demand(in_flight, sample.unfinished, now, is_known=load is not None)
             # A request may also wait in the API server.
-            waiting = max(reading.waiting, in_flight - reading.running) if reading.has_metrics else 0
-            activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests.ledger.in_flight)
+            waiting = max(sample.waiting, in_flight - sample.running) if sample.has_metrics else 0
+            activity.overtaken.add_sample(waiting, sample.answered_wait_s, now, activity.tests.ledger.in_flight)
 
     async def _read_copies(self, activities: list[EngineActivity]) -> None:
         if "copies_dir" not in self.params:
@@ -224,10 +224,10 @@ class EngineProgressCheck(RankCheck):
         if self.shared.is_held_up_by_other_node(self.params["group"]):
             for activity in activities:
                 activity.record_wait(self.get_time())
-        reading = self._copies_lane.submit(read_copies, Path(self.params["copies_dir"]), self._ranks)
-        if await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s):
-            for history, copies, activity in zip(self._copies, reading.result(), activities, strict=True):
-                history.add_reading(copies, activity, self.get_time())
+        sampling = self._copies_lane.submit(read_copies, Path(self.params["copies_dir"]), self._ranks)
+        if await wait_until_done(sampling, FILES_SHARE * self.spec.timeout_s):
+            for history, copies, activity in zip(self._copies, sampling.result(), activities, strict=True):
+                history.add_sample(copies, activity, self.get_time())
 
     async def _read_stalls(self, activities: list[EngineActivity]) -> None:
         if "run_dir" not in self.params:
@@ -236,16 +236,16 @@ class EngineProgressCheck(RankCheck):
         limits: StallLimits = {}
         if self.spec.triggers_restart:
             limits = compute_request_limits(limit_s, self.params["abort_timeout_s"], self._stalls.loading_s)
-        reading = self.lane.submit(exchange_stall_files, Path(self.params["run_dir"]), limits)
-        is_read = await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s)
-        self._stalls.add_report(reading.result() if is_read else [], limits, activities, self.get_time())
+        sampling = self.lane.submit(exchange_stall_files, Path(self.params["run_dir"]), limits)
+        is_read = await wait_until_done(sampling, FILES_SHARE * self.spec.timeout_s)
+        self._stalls.add_report(sampling.result() if is_read else [], limits, activities, self.get_time())
 
     def _compute_limit(self, activity: EngineActivity) -> float:
         ended_s = self.shared.get_longest_stall_s(self.params["group"])
         return stall_limit.compute_limit(self.params["stall_timeout_s"], max(activity.longest_stall_s, ended_s))
 
     def _evaluate(self, activity: EngineActivity, error: str, now: float) -> CheckResult:
-        reading = activity.reading if activity.reading and not activity.lacks_metrics else EngineReading()
+        sample = activity.sample if activity.sample and not activity.lacks_metrics else EngineSample()
         threshold_s = activity.stall_threshold_s
         stalled_s = activity.get_stalled_s(now)
         stuck_s = activity.get_requests_stalled_s(now)
@@ -253,12 +253,12 @@ class EngineProgressCheck(RankCheck):
         activity.stall_limit_s = limit_s
         requests = f"{activity.client_requests} in flight"
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
-        facts |= Measurements(cache_usage=reading.cache_usage, running=reading.running, waiting=reading.waiting)
+        facts |= Measurements(cache_usage=sample.cache_usage, running=sample.running, waiting=sample.waiting)
         no_metrics = self._metrics_error or "the server publishes no metrics of its engine"
-        if stalled_s >= threshold_s and activity.may_be_in_step(now) and reading.has_metrics and not error:
+        if stalled_s >= threshold_s and activity.may_be_in_step(now) and sample.has_metrics and not error:
             return ok(f"{requests}, making progress in slow steps")
         # Without metrics, only an unanswered canary shows that there is no work.
-        if stalled_s >= threshold_s and (reading.has_metrics or activity.missed_canaries or activity.is_silent):
+        if stalled_s >= threshold_s and (sample.has_metrics or activity.missed_canaries or activity.is_silent):
             facts["stalled_s"] = stalled_s
             if activity.may_hide_queue and stalled_s < limit_s:
                 facts["queued"] = 1
@@ -269,7 +269,7 @@ class EngineProgressCheck(RankCheck):
             if stuck_s - stalled_s >= threshold_s:
                 facts |= Measurements(requests_stalled_s=stuck_s, backlog_s=activity.get_backlog_s(now))
             return fail(f"no progress for {stalled_s:.0f} s ({error or requests})", **facts)
-        if error or (not reading.has_metrics and (activity.client_requests or self._metrics_error)):
+        if error or (not sample.has_metrics and (activity.client_requests or self._metrics_error)):
             return unknown(error or no_metrics)
         errors_s = activity.last_error_at - activity.first_error_at
         if activity.client_errors >= CLIENT_ERRORS and errors_s >= threshold_s:
@@ -309,14 +309,14 @@ class EngineProgressCheck(RankCheck):
             engines = zip(names, self._meters, activities, parse_latencies(page, self._ranks), strict=True)
             is_sent_twice = router is not None and router.sends_requests_twice
             for name, meter, activity, latencies in engines:
-                if sample := meter.measure(activity, latencies, now, is_sent_twice=is_sent_twice):
-                    self.shared.traffic.add_sample(self.params["group"], name, sample)
+                if traffic := meter.measure(activity, latencies, now, is_sent_twice=is_sent_twice):
+                    self.shared.traffic.add_sample(self.params["group"], name, traffic)
 
     async def close(self) -> None:
         self.shared.owners.pop(self.params["url"], None)
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.gather(self._reading, return_exceptions=True)
+        if self._sampling is not None:
+            self._sampling.cancel()
+            await asyncio.gather(self._sampling, return_exceptions=True)
 
 
 def _may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
@@ -324,10 +324,10 @@ def _may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
 
     A full KV cache and a stuck transfer belong to one rank, so the work of others does not explain them.
     """
-    reading = activity.reading
-    if reading is None or activity.lacks_metrics or activity.get_stalled_s(now) < activity.stall_threshold_s / 2:
+    sample = activity.sample
+    if sample is None or activity.lacks_metrics or activity.get_stalled_s(now) < activity.stall_threshold_s / 2:
         return False
-    return reading.waiting > 0 and not reading.running and not reading.deferred and reading.cache_usage < FULL_CACHE
+    return sample.waiting > 0 and not sample.running and not sample.deferred and sample.cache_usage < FULL_CACHE
 
 
 class FullRanks:
@@ -340,8 +340,8 @@ class FullRanks:
     def __init__(self, context: CheckContext, params: ProgressParams) -> None:
         self._context = context
         self._params = params
-        self._full: dict[str, list[EngineReading]] = {}
-        """By URL: the last readings of servers with a full engine."""
+        self._full: dict[str, list[EngineSample]] = {}
+        """By URL: the last samples of servers with a full engine."""
         self._turn = 0
 
     async def is_any_working(self) -> bool:
@@ -352,11 +352,11 @@ class FullRanks:
             self._turn = self._turn if self._turn < len(servers) else 0
             urls = list(servers[self._turn : self._turn + SERVERS_AT_ONCE])
             self._turn += SERVERS_AT_ONCE
-        readings = dict(zip(urls, await asyncio.gather(*map(self._read, urls)), strict=True))
+        samples = dict(zip(urls, await asyncio.gather(*map(self._read, urls)), strict=True))
         before = self._full
         seats = await self._count_seats()
-        self._full = {url: engines for url, engines in readings.items() if any(e.running >= seats for e in engines)}
-        pairs = (pair for url in before.keys() & self._full for pair in zip(before[url], readings[url], strict=True))
+        self._full = {url: engines for url, engines in samples.items() if any(e.running >= seats for e in engines)}
+        pairs = (pair for url in before.keys() & self._full for pair in zip(before[url], samples[url], strict=True))
         return any(new.running >= seats and new.has_computed_since(old) for old, new in pairs)
 
     async def _count_seats(self) -> int:
@@ -365,7 +365,7 @@ class FullRanks:
             return 1
         return self._params["seats"]
 
-    async def _read(self, url: str) -> list[EngineReading]:
+    async def _read(self, url: str) -> list[EngineSample]:
         try:
             return await read_engines(self._context.http, url, self._params.get("ranks", ()), READ_TIMEOUT_S)
         except READ_ERRORS:

@@ -30,13 +30,13 @@ def read_copies(directory: Path, ranks: Sequence[int]) -> list[EngineCopies]:
 
 
 class CopyHistory:
-    """The last reading of one engine."""
+    """The last sample of one engine."""
 
     def __init__(self) -> None:
         self._last = EngineCopies()
 
-    def add_reading(self, copies: EngineCopies, engine: EngineActivity, now: float) -> None:
-        # The first reading of an adopted rank may show copies that have ended long ago.
+    def add_sample(self, copies: EngineCopies, engine: EngineActivity, now: float) -> None:
+        # The first sample of an adopted rank may show copies that have ended long ago.
         recent = time.monotonic() - engine.stall_threshold_s
         if copies.background_at > max(self._last.background_at, recent):
             engine.record_background_load(now)

@@ -20,7 +20,7 @@ from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineSample, read_engines
 from yrnode.programs.vllm.client.own_requests import GroupTurns, OwnRequests, create_turns
 from yrnode.util.timing import run_with_timeout
 
@@ -121,9 +121,9 @@ class PromptCheck(RankCheck):
         return create_server(self.params)
 
     async def read_counts(self) -> CacheCounts | None:
-        reading = read_cache_counts(self.context.http, self.server.url, self.server.ranks)
+        request = read_cache_counts(self.context.http, self.server.url, self.server.ranks)
         try:
-            return await run_with_timeout(reading, READ_TIMEOUT_S)
+            return await run_with_timeout(request, READ_TIMEOUT_S)
         except READ_ERRORS:
             return None
 
@@ -135,11 +135,11 @@ class PromptCheck(RankCheck):
     async def require_room(self, activity: EngineActivity, text: str) -> None:
         """Call this just before a long prompt is sent. Raises NoRoom."""
         try:
-            [reading] = await read_engines(self.context.http, self.server.url, self.server.ranks, READ_TIMEOUT_S)
+            [sample] = await read_engines(self.context.http, self.server.url, self.server.ranks, READ_TIMEOUT_S)
         except READ_ERRORS:
-            reading = EngineReading()
+            sample = EngineSample()
         are_stuck = activity.are_requests_stuck(self.get_time())
-        activity.tests.admit_long_prompt(text, reading, clients=activity.client_requests, are_stuck=are_stuck)
+        activity.tests.admit_long_prompt(text, sample, clients=activity.client_requests, are_stuck=are_stuck)
 
     def list_prefill_servers(self, subject: CheckSubject) -> list[ModelServer]:
         """List the prefill servers through which this decode rank can be tested now.

@@ -83,7 +83,7 @@ class SpeedCheck(ProbingCheck):
     async def _read_load(self, server: ModelServer) -> int | None:
         """Return how many requests the engine computes. None if others wait, or if it does not report them."""
         try:
-            [reading] = await read_engines(self.context.http, server.url, server.ranks, self.params["answer_s"])
+            [sample] = await read_engines(self.context.http, server.url, server.ranks, self.params["answer_s"])
         except READ_ERRORS:
             return None
-        return reading.running if reading.has_metrics and not reading.waiting else None
+        return sample.running if sample.has_metrics and not sample.waiting else None

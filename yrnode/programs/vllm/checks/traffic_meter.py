@@ -1,4 +1,4 @@
-"""Turn the readings of one engine into samples of its clients' traffic. No decision depends on them."""
+"""Turn the samples of one engine's metrics into samples of its clients' traffic. No decision depends on them."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ class TrafficMeter:
     def measure(
         self, activity: EngineActivity, latencies: Flow, now: float, *, is_sent_twice: bool = False
     ) -> TrafficSample | None:
-        """Call this after each reading of `activity`. None unless this one and the previous one have metrics.
+        """Call this after each sample of `activity`. None unless this one and the previous one have metrics.
 
         `is_sent_twice`: the router sends each request for a single token first.
         """
-        reading = None if activity.lacks_metrics else activity.reading
+        sample = None if activity.lacks_metrics else activity.sample
         previous = self._previous
-        self._previous = (now, latencies) if reading else None
-        if previous is None or reading is None:
+        self._previous = (now, latencies) if sample else None
+        if previous is None or sample is None:
             return None
         since, old_latencies = previous
         ledger = activity.tests.ledger
@@ -71,9 +71,9 @@ class TrafficMeter:
         counts = Flow(clients.requests, clients.tokens, clients.errors)
         if counts.requests or counts.tokens:
             counts += times
-        running = min(reading.running, activity.client_requests)
+        running = min(sample.running, activity.client_requests)
         waiting = activity.client_requests - running
-        return TrafficSample(since, now, counts, running, waiting, reading.cache_usage)
+        return TrafficSample(since, now, counts, running, waiting, sample.cache_usage)
 
     def _remove_tests(self, rise: Flow, ended: float, in_flight: int) -> Flow:
         unexplained = (self._held_latencies + rise).drop_fastest(ended)

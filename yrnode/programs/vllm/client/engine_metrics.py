@@ -32,7 +32,7 @@ _HTTP = b"http_requests_total{"
 
 
 @dataclass(frozen=True)
-class EngineReading:
+class EngineSample:
     """One engine at one moment. The gauges of a hung engine keep their last values.
 
     `flops`: the only counter that rises in a chunked prefill. 0 without `--enable-mfu-metrics`. `answers`: responses
@@ -62,7 +62,7 @@ class EngineReading:
     def unfinished(self) -> int:
         return self.running + self.waiting
 
-    def count_rise_since(self, before: EngineReading) -> Counts:
+    def count_rise_since(self, before: EngineSample) -> Counts:
         tokens = self.tokens - before.tokens
         requests = self.successes - before.successes
         # The API server may fail after the engine has finished.
@@ -76,7 +76,7 @@ class EngineReading:
         errors = max(engine_errors, self.errors - before.errors - engine_errors)
         return Counts(*(max(0.0, rise) for rise in (tokens, requests, successes, short_requests, errors)))
 
-    def has_computed_since(self, before: EngineReading) -> bool:
+    def has_computed_since(self, before: EngineSample) -> bool:
         if self.tokens > before.tokens or self.successes > before.successes:
             return True
         if self.flops:
@@ -84,20 +84,20 @@ class EngineReading:
         return self.running > 0 and self.cache_usage > before.cache_usage
 
 
-def parse_engine_metrics(page: bytes) -> EngineReading:
+def parse_engine_metrics(page: bytes) -> EngineSample:
     return parse_metrics_by_engine(page, ())[0]
 
 
-def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineReading]:
-    """Return the reading of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
+def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineSample]:
+    """Return the sample of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
     lines = [line for line in page.split(b"\n") if line.startswith((b"vllm:", _HTTP))]
     lines = [line for line in lines if b"_bucket{" not in line or line.startswith(_MAX_TOKENS)]
-    readings = [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
+    samples = [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
     if not ranks:
-        return readings
+        return samples
     # The responses of the server limit the successes of each engine. Its errors cannot be attributed to one.
     answers = _parse_engine([line for line in lines if line.startswith(_HTTP)]).answers
-    return [replace(reading, answers=answers) for reading in readings]
+    return [replace(sample, answers=answers) for sample in samples]
 
 
 def split_by_engine(lines: list[bytes], ranks: Sequence[int]) -> list[list[bytes]]:
@@ -115,11 +115,11 @@ def sum_values(lines: list[bytes], name: bytes, label: bytes = b"") -> float:
     return sum((float(line.rpartition(b" ")[2]) for line in lines if line.startswith(name) and label in line), 0.0)
 
 
-def _parse_engine(lines: list[bytes]) -> EngineReading:
+def _parse_engine(lines: list[bytes]) -> EngineSample:
     add = partial(sum_values, lines)
     posts = [line for line in lines if line.startswith(_HTTP) and b'method="POST"' in line]
     engine_errors = add(_FINISHED, b'"error"')
-    return EngineReading(
+    return EngineSample(
         # With --disable-log-stats, the API server still has some `vllm:` metrics of its own.
         has_metrics=any(line.startswith(_RUNNING) for line in lines),
         tokens=add(b"vllm:generation_tokens_total{"),
@@ -160,8 +160,8 @@ async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:
 
 async def read_engines(
     http: aiohttp.ClientSession, url: str, ranks: Sequence[int], timeout_s: float
-) -> list[EngineReading]:
-    """Return the readings of `parse_metrics_by_engine`. Raises one of READ_ERRORS."""
+) -> list[EngineSample]:
+    """Return the samples of `parse_metrics_by_engine`. Raises one of READ_ERRORS."""
     return parse_metrics_by_engine(await run_with_timeout(read_metrics(http, url), timeout_s), ranks)
 
 

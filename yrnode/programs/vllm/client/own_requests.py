@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from yrnode.programs.vllm.client.engine_metrics import EngineReading
+from yrnode.programs.vllm.client.engine_metrics import EngineSample
 from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
 from yrnode.programs.vllm.client.request_ledger import RequestLedger
 
@@ -49,11 +49,11 @@ class OwnRequests:
     def take_turn(self, turn: Turn) -> AbstractAsyncContextManager[None]:
         return self._turns[turn]
 
-    def admit_long_prompt(self, text: str, reading: EngineReading, *, clients: int, are_stuck: bool) -> None:
+    def admit_long_prompt(self, text: str, sample: EngineSample, *, clients: int, are_stuck: bool) -> None:
         """Raise NoRoom unless the engine has room for the prompt.
 
-        `reading`: a new one. `clients`: their requests in flight, some of which `are_stuck`.
+        `sample`: a new one. `clients`: their requests in flight, some of which `are_stuck`.
         """
         # No token is shorter than a character.
-        if reason := describe_lack_of_room(reading, len(text), clients=clients, are_requests_stuck=are_stuck):
+        if reason := describe_lack_of_room(sample, len(text), clients=clients, are_requests_stuck=are_stuck):
             raise NoRoom(reason)

@@ -1,7 +1,7 @@
 """Divide the rise of an engine's counters between clients and yrnode's tests.
 
-A test that has ended before a reading was requested is subtracted with what its answer has reported. For any other
-test, as much as it may have added is held back until a later reading. Example with a test for up to 16 tokens:
+A test that has ended before a sample was requested is subtracted with what its answer has reported. For any other
+test, as much as it may have added is held back until a later sample. Example with a test for up to 16 tokens:
 
     the test                  rise of the tokens   held back   counted for clients
     is in flight              20                   16          4
@@ -62,9 +62,9 @@ def count_short_requests(number: float) -> Counts:
 
 @dataclass
 class LedgerEntry:
-    """One test. `has_arrived`: it was sent before the previous reading, so the server counts it until it ends.
+    """One test. `has_arrived`: it was sent before the previous sample, so the server counts it until it ends.
 
-    `possible_share`: the most that it may have added to the readings so far.
+    `possible_share`: the most that it may have added to the samples so far.
     """
 
     max_tokens: int
@@ -108,7 +108,7 @@ class RouterTests:
         self._period_s = period_s
 
     def recognize(self, short_requests: float, held_back: float, elapsed_s: float) -> Counts:
-        """Return the tests among `short_requests`. `held_back`: such requests that the previous reading left open."""
+        """Return the tests among `short_requests`. `held_back`: such requests that the previous sample left open."""
         self._expected = min(self._expected, self._per_period * ROUTER_TESTS_AHEAD + held_back)
         factor = 1 if self._has_clients else CATCH_UP_FACTOR
         self._expected += factor * self._per_period * elapsed_s / self._period_s
@@ -120,7 +120,7 @@ class RouterTests:
 
 @dataclass(frozen=True)
 class Shares:
-    """What one reading has shown to belong to `clients` and to `tests`, and what is still `held` back."""
+    """What one sample has shown to belong to `clients` and to `tests`, and what is still `held` back."""
 
     clients: Counts = field(default_factory=Counts)
     tests: Counts = field(default_factory=Counts)
@@ -128,7 +128,7 @@ class Shares:
 
 
 class RequestLedger:
-    """The tests of one engine. `shares`: of the last reading."""
+    """The tests of one engine. `shares`: of the last sample."""
 
     def __init__(self) -> None:
         self.router = RouterTests()
@@ -136,7 +136,7 @@ class RequestLedger:
         self._entries: list[LedgerEntry] = []
         self._ended_output = Counts()
         self._uncounted_output = Counts()
-        """The part of it that no reading can have included yet."""
+        """The part of it that no sample can have included yet."""
         self._just_ended = 0
 
     @property
@@ -145,7 +145,7 @@ class RequestLedger:
 
     @property
     def least_at_server(self) -> int:
-        """How many tests the present reading of the server's requests includes for certain."""
+        """How many tests the present sample of the server's requests includes for certain."""
         return sum(entry.has_arrived and not entry.has_ended for entry in self._entries)
 
     @property
@@ -167,7 +167,7 @@ class RequestLedger:
         for entry in self._entries:
             entry.has_arrived = True
 
-    def begin_reading(self) -> None:
+    def begin_sample(self) -> None:
         """Call this before the metrics are requested. They then include all tests that have ended by now."""
         ended = [entry for entry in self._entries if entry.has_ended]
         for entry in ended:
@@ -179,7 +179,7 @@ class RequestLedger:
     def divide_rise(self, rise: Counts, elapsed_s: float) -> Shares:
         """Divide the rise of the counters between clients and tests.
 
-        `rise`, `elapsed_s`: since the previous reading.
+        `rise`, `elapsed_s`: since the previous sample.
         """
         possible = self._bound_open_tests(rise)
         unexplained = self.shares.held + rise - self._ended_output
@@ -193,10 +193,10 @@ class RequestLedger:
         return self.shares
 
     def _bound_open_tests(self, rise: Counts) -> Counts:
-        """Return the most that the tests which had not ended before this reading can have added."""
+        """Return the most that the tests which had not ended before this sample can have added."""
         new = rise - self._uncounted_output
         for entry in self._entries:
             entry.possible_share = (entry.possible_share + new).limit_to(entry.possible_output)
         possible = sum((entry.possible_share for entry in self._entries), Counts())
-        # A test that the previous reading has counted as finished would have been answered by now.
+        # A test that the previous sample has counted as finished would have been answered by now.
         return replace(possible.limit_to(new), tokens=possible.tokens)

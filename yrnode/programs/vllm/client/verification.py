@@ -42,7 +42,7 @@ from yrnode.programs.vllm.client.completion import (
 )
 from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.programs.vllm.client.decode_tests import send_test_request
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines, read_load
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineSample, read_engines, read_load
 from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
@@ -277,16 +277,16 @@ def _open_session() -> aiohttp.ClientSession:
 async def _find_lack_of_room(http: aiohttp.ClientSession, server: ModelServer, text: str) -> str:
     """Return why the server must get no long prompt now."""
     try:
-        [reading] = await read_engines(http, server.url, server.ranks, METRICS_TIMEOUT_S)
+        [sample] = await read_engines(http, server.url, server.ranks, METRICS_TIMEOUT_S)
     except asyncio.TimeoutError:
         return f"its metrics did not arrive within {METRICS_TIMEOUT_S:g} s"
     except READ_ERRORS:
-        reading = EngineReading()
+        sample = EngineSample()
     clients = None
-    if not reading.has_metrics:
+    if not sample.has_metrics:
         with contextlib.suppress(*READ_ERRORS):
             clients = await run_with_timeout(read_load(http, server.url), METRICS_TIMEOUT_S)
-    return describe_lack_of_room(reading, len(text), clients=clients or 0)
+    return describe_lack_of_room(sample, len(text), clients=clients or 0)
 
 
 async def _check_routers(http: aiohttp.ClientSession, routers: Sequence[ModelServer]) -> str:

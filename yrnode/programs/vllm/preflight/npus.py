@@ -15,7 +15,7 @@ from pathlib import Path
 
 from yrnode.model.npu import Npu
 from yrnode.programs.base.preflight.command import TIMEOUT_S, CommandResult, run_command, run_commands
-from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, DriverReadings, Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, DriverReport, Finding, PreflightContext
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_fault, parse_npu_info
 
 NAME = "NPUs"
@@ -42,27 +42,27 @@ def parse_device_names(names: Iterable[str]) -> list[int]:
 
 @dataclass(frozen=True)
 class Driver:
-    """The driver's devices and tools. With `readings` from the host, nothing is read or run here."""
+    """The driver's devices and tools. With a `report` from the host, nothing is read or run here."""
 
     env: Mapping[str, str]
-    readings: DriverReadings | None = None
+    report: DriverReport | None = None
     root: Path = Path("/")
 
     def list_devices(self) -> list[int]:
         """Return the physical numbers of the NPUs in /dev. The index of each is its logical number."""
-        if self.readings:
-            return self.readings.devices
+        if self.report:
+            return self.report.devices
         return parse_device_names(path.name for path in (self.root / "dev").glob("davinci*"))
 
     def has_tool(self, name: str) -> bool:
-        if self.readings:
-            return any(command.split()[0] == name for command in self.readings.results)
+        if self.report:
+            return any(command.split()[0] == name for command in self.report.results)
         return find_driver_tool(self.env, name) is not None
 
     def run_tools(self, commands: Sequence[Sequence[str]], timeout_s: float = TIMEOUT_S) -> list[CommandResult]:
-        if self.readings:
+        if self.report:
             missing = CommandResult("", "the host has no such device")
-            return [self.readings.results.get(" ".join(argv), missing) for argv in commands]
+            return [self.report.results.get(" ".join(argv), missing) for argv in commands]
         located = [[find_driver_tool(self.env, name) or name, *arguments] for name, *arguments in commands]
         return run_commands(located, self.env, timeout_s)
 
