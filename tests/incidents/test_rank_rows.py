@@ -18,7 +18,7 @@ from tests.support.prometheus import Prometheus
 from tests.support.rank_client import check, wait_for_first_rounds
 from tests.support.revisions import change_file
 from yrnode.config.load import load_cluster
-from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
+from yrnode.programs.vllm.lifecycle.group_members import READ_PERIOD_S
 
 SETTINGS = Settings(
     {

@@ -123,7 +123,7 @@ async def component(tmp_path, monkeypatch):
     [
         "yrnode.programs.base.checks.disk:find_unwritable",
         "yrnode.process.cleanup.component_cleanup:clean_up_component",
-        "yrnode.programs.vllm.lifecycle.devices:DeviceMonitor.find_busy_device",
+        "yrnode.programs.vllm.lifecycle.group_members:DeviceMonitor.find_busy_device",
         HOOKS + "RankHooks.list_start_conditions",
         HOOKS + "prepare_compile_dir",
         "yrnode.process.directories:prepare_directories",

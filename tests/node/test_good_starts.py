@@ -11,8 +11,7 @@ from tests.support.waiting import scale
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.start_history import list_changes
-from yrnode.node.reporting.good_starts import GoodStarts
-from yrnode.node.reporting.start_facts import read_start_facts
+from yrnode.node.reporting.good_starts import GoodStarts, read_start_facts
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from tests.policy.snapshots import RANKS, view
 from tests.programs.preflight.test_ascend_versions import tool
 from yrnode.model.cause import Reason
-from yrnode.programs.vllm.lifecycle.devices import MAX_WAIT_S, DeviceMonitor
+from yrnode.programs.vllm.lifecycle.group_members import MAX_WAIT_S, DeviceMonitor
 
 NPU_SMI = """
 echo "| 0     910B3     | OK            | 166.9       38         0    / 0      |"

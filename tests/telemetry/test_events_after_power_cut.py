@@ -10,7 +10,7 @@ from tests.support.synced_disk import SyncedDisk
 from tests.support.waiting import wait_until
 from tests.telemetry.test_telemetry_events import FIRST_START, emit, take
 from yrnode.model.event import EventType
-from yrnode.telemetry import event_numbers
+from yrnode.telemetry import event_file
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
 from yrnode.util.threads import Lane
@@ -53,7 +53,7 @@ def test_written_events_survive(path, disk, count, is_rotated):
 @pytest.mark.parametrize("saved", [0, 2, 25])
 @pytest.mark.parametrize("tail", [b"", b'{"seq": 9', bytes(4096), bytes(99) + b'"format": 2}\n{"se'])
 def test_no_number_returns_after_several_cuts(path, disk, monkeypatch, saved, tail):
-    monkeypatch.setattr(event_numbers, "BLOCK", 10)
+    monkeypatch.setattr(event_file, "RESERVATION_BLOCK", 10)
     numbers, kept = [], []
     for _ in range(3):
         log = EventLog(path, keep=20)

@@ -5,7 +5,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field
 
 from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
 from yrnode.config.deploy import Deploy
@@ -28,7 +28,6 @@ from yrnode.config.notify import MAX_SENDERS, Notify
 from yrnode.config.paths import DEFAULT_RUN_DIR
 from yrnode.config.router import Router
 from yrnode.config.service import Service
-from yrnode.config.spares import Spares, SparesOrList
 from yrnode.model.limits import DAY_S
 from yrnode.model.revision import Effect
 
@@ -171,6 +170,28 @@ class CheckSettings(Model):
     mode: Literal["act", "observe", "off"] = "act"
     """act: restart what has failed. observe: only report it. off: send no test requests, for the checks that send
     some. worker.ring always acts."""
+
+
+class Spares(Model):
+    """Nodes that run only yrnode, until one of them gets all roles of a lost node. `spares: [n5]` is short for
+    `spares: {nodes: [n5]}`."""
+
+    nodes: Seq[str] = ()
+    """The spares, in the order in which they are used. They are listed under `nodes` too, and have no role."""
+    automatic: bool = True
+    """Replace a lost node without a command. With false, only `yrnode replace` uses a spare."""
+    after: PositiveDuration = Field(default="10m", validate_default=True)
+    """A node is replaced when it has not responded for this time, and at least for `network.timeout`. Should be
+    longer than a reboot."""
+    at_most_every: PositiveDuration = Field(default="1h", validate_default=True)
+    """The shortest time between two automatic replacements."""
+
+
+def _expand_list(value: object) -> object:
+    return {"nodes": value} if isinstance(value, list) else value
+
+
+SparesOrList = Annotated[Spares, BeforeValidator(_expand_list, json_schema_input_type=Spares | list[str])]
 
 
 class Cluster(Model):

@@ -1,4 +1,9 @@
-"""The events file: one JSON object per line. It has a maximum size and one rotated predecessor."""
+"""The events file: one JSON object per line. It has a maximum size and one rotated predecessor.
+
+Readers see an event before the disk has it, so its number is reserved on the disk first. After a crash, the next
+daemon continues behind the reserved numbers, so that of a lost event is not used again. A daemon that ends in order
+releases the unused ones.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from pathlib import Path
 
 from yrnode.model.event import Event
 from yrnode.model.formats import FORMAT, FORMAT_KEY
-from yrnode.telemetry.event_numbers import compute_reservation, read_reservation, save_reservation
+from yrnode.model.limits import END
 from yrnode.util.failure_counts import DROPS, FAILURES
 from yrnode.util.synced_files import replace_file, sync_directory
 from yrnode.util.threads import Lane
@@ -26,6 +31,9 @@ log = logging.getLogger("yrnode.events")
 EVENTS_FILE = "events.jsonl"
 """The file's name in state_dir."""
 _TARGET_AND_TYPE = re.compile(rb'"target": "([^"]*)", "type": "([^"]*)"')
+RESERVATION_BLOCK = 5000
+"""At least so many further numbers are reserved. They have to last while the disk does not answer."""
+_RESERVATION_LENGTH = 16
 
 EventFilter = Callable[[str, str], bool]
 """Selects events by their target and their type."""
@@ -81,6 +89,33 @@ def read_selected_events(path: Path, count: int, is_selected: EventFilter) -> li
     return list(filter(None, map(_find_event, lines)))
 
 
+def _compute_reservation(seq: int) -> int:
+    """Return the highest number to reserve once `seq` is used. It changes once in each block."""
+    return (seq // RESERVATION_BLOCK + 2) * RESERVATION_BLOCK
+
+
+def _read_reservation(path: Path) -> int | None:
+    """Return 0 if nothing is reserved, and None if the file is damaged."""
+    try:
+        number = int(path.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+    except (OSError, ValueError):
+        return None
+    return number if 0 <= number < END // 2 else None
+
+
+def _save_reservation(path: Path, number: int) -> None:
+    """Overwrite the file in place, which also works on a full disk. Raises OSError."""
+    if _read_reservation(path) == number:
+        return
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o640), "wb", buffering=0) as file:
+        file.write(f"{number}\n".zfill(_RESERVATION_LENGTH).encode())
+        file.truncate()
+        os.fsync(file.fileno())
+    sync_directory(path.parent)
+
+
 def _set_aside_unless_file(path: Path) -> None:
     """Rename a directory or a broken link."""
     if os.path.lexists(path) and not path.is_file():
@@ -116,9 +151,9 @@ class EventFile:
 
     def reserve_numbers(self, last_saved: int) -> int:
         """Return the highest number that may have been used, and reserve the next ones. It blocks."""
-        reserved = read_reservation(self._reservation_path)
-        last_used = compute_reservation(last_saved) if reserved is None else max(reserved, last_saved)
-        self._reservation = compute_reservation(last_used)
+        reserved = _read_reservation(self._reservation_path)
+        last_used = _compute_reservation(last_saved) if reserved is None else max(reserved, last_saved)
+        self._reservation = _compute_reservation(last_used)
         self._write_or_report()
         return last_used
 
@@ -150,7 +185,7 @@ class EventFile:
                 self._lost += 1
                 DROPS.add("events", f"{self.path} cannot be written")
             self._pending.append(line)
-        self._reservation = compute_reservation(event.seq)
+        self._reservation = _compute_reservation(event.seq)
         self._lane.submit(self._write_or_report)
 
     def flush(self) -> None:
@@ -161,7 +196,7 @@ class EventFile:
         try:
             with FAILURES.attempt("save its events", OSError):
                 try:
-                    save_reservation(self._reservation_path, self._reservation)
+                    _save_reservation(self._reservation_path, self._reservation)
                 finally:
                     self._write_pending()
         except OSError as e:

@@ -9,7 +9,7 @@ from tests.support.commands import call_yrnode
 from yrnode.config.layout import list_etcd_endpoints
 from yrnode.config.load import read_cluster_file
 from yrnode.config.ports import find_peer_port
-from yrnode.deploy.hosts.security import is_secured
+from yrnode.deploy.hosts.connected_hosts import is_secured
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.security import keep_security

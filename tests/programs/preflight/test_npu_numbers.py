@@ -10,7 +10,7 @@ from tests.programs.preflight.contexts import create_context, list_severities, w
 from tests.programs.preflight.test_ascend_versions import A5, TWO, tool
 from yrnode.deploy.containers import host_driver
 from yrnode.node.reporting.system_details import read_npu_faults
-from yrnode.programs.vllm.lifecycle.devices import _read_devices
+from yrnode.programs.vllm.lifecycle.group_members import _read_devices
 from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 

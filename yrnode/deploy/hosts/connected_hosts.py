@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import json
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR
@@ -20,11 +21,13 @@ from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes, is_absent
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
 from yrnode.deploy.hosts.node import COMMAND, DeployedNode
-from yrnode.deploy.hosts.security import is_secured, read_current_revision
 from yrnode.deploy.hosts.supported_versions import describe_unsupported
 from yrnode.deploy.on_host.inspection import parse_for_host, secure_for_host
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.revision import Revision, get_number
 from yrnode.model.text import shorten_names
+from yrnode.node.revisions.files import STATE_FILE, TEXTS_DIR
+from yrnode.store import codec
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -120,7 +123,7 @@ def connect_hosts(
     nodes = [DeployedNode(machine, cluster) for machine in machines]
     with tempfile.TemporaryDirectory() as scratch, connect_all(machines, needs_all=needs_all) as failures:
         connected = [node for node in nodes if node.name not in failures]
-        if secures or is_secured(run_on_all(connected, partial(read_current_revision, cluster)).values()):
+        if secures or is_secured(run_on_all(connected, partial(_read_current_revision, cluster)).values()):
             cluster = secure_for_host(cluster)
         for node in nodes:
             node.is_secured = cluster.is_secured
@@ -140,6 +143,23 @@ def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
     """Return the ssh destination of each node. It is empty for this machine."""
     # A machine behind a jump host may have the same private address as this one, so `ssh` counts first.
     return {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
+
+
+def _read_current_revision(cluster: Cluster, node: DeployedNode) -> Revision | None:
+    """Read the node's current revision before the host has a yrnode. A damaged one counts as absent."""
+    state_dir = get_node_directories(cluster, node.name).state_dir
+    with contextlib.suppress(LookupError, TypeError, ValueError, codec.InvalidValueError):
+        current = json.loads(node.read_files(state_dir / STATE_FILE)[state_dir / STATE_FILE])["current"]
+        path = state_dir / TEXTS_DIR / f"{current}.json"
+        if get_number(current):
+            return codec.load_record(Revision, json.loads(node.read_files(path)[path]))
+    return None
+
+
+def is_secured(revisions: Iterable[Revision | None]) -> bool:
+    """Return `Revision.is_secured` of the latest revision. Without any, the cluster is a new one."""
+    latest = max(filter(None, revisions), key=lambda each: (each.number, not each.is_secured), default=None)
+    return latest is None or latest.is_secured
 
 
 def _require_copies(hosts: ConnectedHosts, program: str, path: Path) -> None:

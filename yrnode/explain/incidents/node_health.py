@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from yrnode.explain.incidents.collapse_problems import explain_collapse
 from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.start_advice import attach_history
 from yrnode.explain.incidents.unreachable_ranks import list_lasting_failures
@@ -17,6 +16,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy import published_health
 from yrnode.policy.published_health import create_problem, sort_problems
+from yrnode.policy.ranks import collapses, wrong_answers
 from yrnode.policy.revisions.changed_checks import get_limits
 
 _ROOT_CAUSES = (
@@ -32,7 +32,7 @@ _ROOT_CAUSES = (
 def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     stored = list(_list_stored_problems(snapshot))
     problems = [problem for problem in stored if problem.cause.reason in _ROOT_CAUSES]
-    problems += [attach_history(explain_collapse(problem, snapshot), snapshot) for problem in health.problems]
+    problems += [attach_history(_explain_collapse(problem, snapshot), snapshot) for problem in health.problems]
     problems += _find_postponed_checks(snapshot)
     problems += [problem for problem in stored if problem.cause.reason not in _ROOT_CAUSES]
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
@@ -46,6 +46,19 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
         lost_machines=losses,
         unreachable_replicas=tuple(sorted(unreachable)),
     )
+
+
+def _explain_collapse(problem: Problem, snapshot: Snapshot) -> Problem:
+    """Return the problem with the reason why the group does not restart. Other problems are returned unchanged.
+
+    Only a group that has had its restart keeps the kind `model-collapsed`, whose advice says so.
+    """
+    rank = snapshot.components.get(problem.cause.component)
+    if problem.cause.reason is not Reason.MODEL_COLLAPSED or rank is None or not wrong_answers.has_collapsed(rank):
+        return problem
+    reason = Reason.MODEL_COLLAPSED if wrong_answers.was_restart_useless(rank, snapshot) else Reason.WRONG_ANSWERS
+    message = "; ".join(filter(None, (problem.cause.message, collapses.describe_restart_obstacle(rank, snapshot))))
+    return replace(problem, cause=replace(problem.cause, reason=reason, message=message))
 
 
 def _list_stored_problems(snapshot: Snapshot) -> Iterator[Problem]:

@@ -9,8 +9,10 @@ from yrnode.config.group import Group
 from yrnode.config.peers import list_peers
 from yrnode.config.ports import list_group_port_usages
 from yrnode.config.start_timeouts import compute_group_timeout
-from yrnode.model.layout import GroupLayout
+from yrnode.injected.cache_plugin import block_settings
+from yrnode.model.layout import STORE_BACKEND, BlockFormat, GroupLayout
 from yrnode.programs.vllm.spec.block_format import (
+    STORE,
     compute_block_format,
     compute_transfer_format,
     get_hash_seed,
@@ -18,9 +20,8 @@ from yrnode.programs.vllm.spec.block_format import (
     select_pairing,
     stores_in_workers,
 )
-from yrnode.programs.vllm.spec.decode_ranks import list_prefill_groups
+from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, is_prefill_group, list_prefill_groups
 from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
-from yrnode.programs.vllm.spec.key_format import compute_key_format
 
 
 def build_group_layouts(cluster: Cluster) -> dict[str, GroupLayout]:
@@ -38,7 +39,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         rank_count=layout.get_data_parallel_size(group),
         resources={node: _list_resources(cluster, name, node) for node in nodes},
         block_format=blocks,
-        key_format=compute_key_format(cluster, name, blocks),
+        key_format=_compute_key_format(cluster, name, blocks),
         peers=peers,
         prefill_groups=list_prefill_groups(cluster, name),
         transfer_format=transfer,
@@ -68,3 +69,38 @@ def _list_resources(cluster: Cluster, name: str, node: str) -> frozenset[str]:
     ports = (port for use in list_group_port_usages(cluster, name, node) for port in range(use.first, use.last + 1))
     devices = layout.list_node_devices(cluster.groups[name], node)
     return frozenset((*(f"port {port}" for port in ports), *(f"NPU {device}" for device in devices)))
+
+
+def _compute_key_format(cluster: Cluster, name: str, blocks: BlockFormat) -> BlockFormat:
+    """Return the settings in which the group differs from none that may share its blocks. `blocks`: its own.
+
+    They are those of `block_format.py`. But a decode rank stores its blocks for prefill, so it takes from prefill the
+    settings in which the two roles differ by design.
+    """
+    if not blocks:
+        return {}
+    prefill = _find_prefill_format(cluster, name)
+    borrowed = {setting for setting in (*prefill, *blocks) if prefill and _differs_by_role(setting, blocks)}
+    own = {setting: values for setting, values in blocks.items() if setting not in borrowed}
+    own["model"] = frozenset(model.rstrip("/") for model in blocks["model"])
+    return own | {setting: values for setting, values in prefill.items() if setting in borrowed}
+
+
+def _find_prefill_format(cluster: Cluster, name: str) -> BlockFormat:
+    """Return that of the first prefill group with the same model and a store, if this is a decode group."""
+    decode = cluster.groups[name]
+    if not is_decode_group(decode):
+        return {}
+    peers = [cluster.groups[peer] for peer in list_peers(cluster, name)]
+    # Behind a router of the user's own, only the roles show which groups work together.
+    peers = peers or list(filter(is_prefill_group, cluster.groups.values()))
+    with_same_model = (peer for peer in peers if peer.model.rstrip("/") == decode.model.rstrip("/"))
+    return next(filter(None, (compute_block_format(cluster, peer) for peer in with_same_model)), {})
+
+
+def _differs_by_role(setting: str, decode: BlockFormat) -> bool:
+    if setting in block_settings.PIPELINE_SETTINGS:
+        # Only then does decode divide its blocks as prefill's stages do.
+        return f"{STORE}.prefill_pp_size" in decode
+    is_of_store = setting.startswith(f"{STORE}.") and setting != STORE_BACKEND
+    return is_of_store or setting in block_settings.ROLE_SETTINGS
