@@ -37,7 +37,6 @@ from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.etcd_versions import watch_versions
 from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
-from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import (
     list_handoff_peers,
@@ -50,6 +49,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.start_command import find_start_command
 from yrnode.node.daemon.supervisor import Supervisor
+from yrnode.node.key_sync import KeySync
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.ranks import cache_epochs, key_caches
 from yrnode.node.ranks.feature_watch import FeatureWatch

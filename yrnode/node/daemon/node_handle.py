@@ -103,8 +103,8 @@ class NodeHandle:
 
     def report_npus(self) -> NodeNpus:
         """Return the NPUs of this node alone."""
-        reading = self.supervisor.node_state.npus
-        return NodeNpus(reading.devices, min(time.monotonic() - reading.at, DAY_S)) if reading else NodeNpus()
+        sample = self.supervisor.node_state.npus
+        return NodeNpus(sample.devices, min(time.monotonic() - sample.at, DAY_S)) if sample else NodeNpus()
 
     def create_snapshot(self) -> Snapshot:
         """Return the observed state. It must be cheap, because every request calls it."""

@@ -20,9 +20,9 @@ from yrnode.model.spec import RPC_PORT_PLACEHOLDER
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
-from yrnode.node.coordination.key_sync import KeySync
 from yrnode.node.daemon.daemon_feature import FeatureSet
 from yrnode.node.decisions import decide_actions
+from yrnode.node.key_sync import KeySync
 from yrnode.node.operator.operator_requests import list_stop_requests
 from yrnode.node.reporting.good_starts import GoodStarts
 from yrnode.node.reporting.incident_tracker import IncidentTracker

@@ -32,7 +32,7 @@ from yrnode.model.named_key import (
 from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING
 from yrnode.model.text import WARNING_MARK, shorten_names
-from yrnode.node.coordination.key_sync import KeySync
+from yrnode.node.key_sync import KeySync
 from yrnode.node.operator.api_keys import explain_open_router, list_open_groups
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.revisions.file_keys import collect_file_keys
