@@ -9,11 +9,11 @@ import asyncio
 import contextlib
 import hashlib
 import json
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from aiohttp import web
+from msgspec import Struct
 
 from yrnode.injected.middleware import cache_salts, marks
 from yrnode.relay.access import Access
@@ -32,8 +32,7 @@ MAX_LIGHT_BYTES = 4 << 20
 """Up to this size, a body takes about as long, or raises SlowBodyError."""
 
 
-@dataclass(frozen=True)
-class BodyAnalysis:
+class BodyAnalysis(Struct, frozen=True):
     """What the relay needs of a request's body. The ranks get its first `kept_bytes`, followed by `ending`."""
 
     demand: Demand

@@ -11,8 +11,9 @@ import hmac
 import secrets
 import time
 from contextlib import ExitStack
-from dataclasses import replace
 from http import HTTPStatus
+
+from msgspec.structs import replace
 
 from yrnode.relay.attempt import RankRejection
 from yrnode.relay.client import RelayClient

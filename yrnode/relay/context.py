@@ -7,11 +7,12 @@ import ssl
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Coroutine
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from http import HTTPStatus
 
 import aiohttp
 from aiohttp import web
+from msgspec.structs import replace
 
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.body_budget import BodyBudget

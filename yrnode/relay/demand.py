@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from yrnode.injected.middleware import marks
 from yrnode.injected.middleware.outline import ARRAY
@@ -24,8 +25,7 @@ _BY_RESPONSE_ID = re.compile("GET .*/responses/[^/]+|POST .*/responses/[^/]+/can
 _STATE_FIELDS = ("previous_response_id", "conversation", "store", "kv_transfer_params")
 
 
-@dataclass(frozen=True)
-class Demand:
+class Demand(Struct, frozen=True):
     """The properties of a request that decide where it is sent."""
 
     method: str

@@ -10,7 +10,8 @@ import math
 import mmap
 import os
 import zlib
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from yrnode.relay.protocol.request_record import AttemptRecord
 
@@ -22,8 +23,7 @@ _TURN_NUMBERS = 2
 _RANK_NUMBERS = 3
 
 
-@dataclass(frozen=True)
-class Inflow:
+class Inflow(Struct, frozen=True):
     """A reading of the request bytes that a rank has received: a decaying sum, and the total since the start."""
 
     recent: float
@@ -35,8 +35,7 @@ class Inflow:
         return round((self.recent + later.total - self.total) / (MEMORY_S + later.at - self.at))
 
 
-@dataclass(frozen=True)
-class RankInflows:
+class RankInflows(Struct, frozen=True):
     """A rank's inflow without and with the bytes that it has probably cached.
 
     The true work lies between them, because a turn that looks cached may have been evicted or edited.
