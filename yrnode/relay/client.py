@@ -30,7 +30,6 @@ _UNBUFFERED = {"X-Accel-Buffering": "no"}
 _OWN_STREAM_HEADERS = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache", **_UNBUFFERED}
 UNAVOIDED_SHARE = 1 / 16
 """The share of requests that may go to an avoided replica, and so show whether it has recovered."""
-_RANDOM = random.SystemRandom()
 
 
 class RelayClient:
@@ -42,7 +41,7 @@ class RelayClient:
         self.access = access
         self.salt = analysis.salt
         self.demand = analysis.demand
-        if is_test_request(request) or _RANDOM.random() < UNAVOIDED_SHARE:
+        if is_test_request(request) or random.random() < UNAVOIDED_SHARE:  # noqa: S311  not a secret
             self.demand = replace(self.demand, ignores_avoidance=True)
         self.is_inference = is_inference(request.method, request.path)
         self.may_repeat = analysis.may_repeat
@@ -82,8 +81,8 @@ class RelayClient:
         """Return the request body with the current ticket."""
         if not self._takes_ticket:
             return SlicedBody(self._kept_body, self._ending)
-        ticket = encode_body(marks.create_ticket(self.steps)).removeprefix(b"{")
-        return SlicedBody(self._kept_body, self._ending, ticket + b"}")
+        ticket = _encode_ticket(self.steps) if self.steps else _FIRST_TICKET
+        return SlicedBody(self._kept_body, self._ending, ticket)
 
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
         if not self.response.prepared:
@@ -149,6 +148,14 @@ class RelayClient:
         """Close the client's connection, so that a partial response does not look complete."""
         if self.request.transport is not None:
             self.request.transport.close()
+
+
+def _encode_ticket(steps: bytes | bytearray) -> bytes:
+    """Return the ticket as the end of a body that stops within `vllm_xargs`."""
+    return encode_body(marks.create_ticket(steps)).removeprefix(b"{") + b"}"
+
+
+_FIRST_TICKET = _encode_ticket(b"")
 
 
 def _create_response(status: int, headers: Mapping[str, str]) -> web.StreamResponse:

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
 
 from aiohttp import StreamReader, web
 from aiohttp.http import HttpProcessingError
@@ -253,7 +254,7 @@ class LimitedServer(web.Server):
 
 def require_small_head(request: web.BaseRequest) -> None:
     """Raise RelayError if the head is too large. Its connection refuses only one that is still unfinished."""
-    size = len(request.raw_path) + sum(len(name) + len(value) for name, value in request.raw_headers)
+    size = len(request.raw_path) + sum(map(len, chain.from_iterable(request.raw_headers)))
     if size > MAX_HEAD_BYTES:
         raise _create_size_error()
 

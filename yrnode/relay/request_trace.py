@@ -208,9 +208,11 @@ _TRACE = web.RequestKey("trace", RequestTrace)
 
 def get_trace(request: web.BaseRequest) -> RequestTrace:
     """Return the request's `RequestTrace`, which the first call creates."""
-    if _TRACE not in request:
-        request[_TRACE] = RequestTrace(request)
-    return request[_TRACE]
+    try:
+        return request[_TRACE]
+    except KeyError:
+        trace = request[_TRACE] = RequestTrace(request)
+        return trace
 
 
 def is_test_request(request: web.BaseRequest) -> bool:

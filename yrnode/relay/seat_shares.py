@@ -51,7 +51,9 @@ class SeatShares:
         count, slot = self._shared.count_running, hash(request.groups) % MAX_GROUPS
         if count(request.account) > count(self._leading_account[slot]):
             self._leading_account[slot] = request.account
-        loads = self._own_loads.setdefault(request.groups, Counter())
+        if request.groups not in self._own_loads:
+            self._own_loads[request.groups] = Counter()
+        loads = self._own_loads[request.groups]
         loads[request.client] += amount
         if not loads[request.client]:
             del loads[request.client]

@@ -30,10 +30,10 @@ class QueuedRequest:
     congested_ranks: frozenset[Target] = frozenset()
     """The ranks that were congested when a place was last sought for the request."""
     arrived_at: float = field(default_factory=time.monotonic)
+    account: int = field(init=False)
 
-    @property
-    def account(self) -> int:
-        return identify_account(self.client, self.groups)
+    def __post_init__(self) -> None:
+        self.account = identify_account(self.client, self.groups)
 
 
 def identify_account(client: str, groups: tuple[str, ...]) -> int:

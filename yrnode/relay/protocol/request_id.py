@@ -8,6 +8,7 @@ ID_HEADER = "X-Request-Id"
 TRACE_HEADER = "traceparent"
 MAX_NAME_LENGTH = 200
 MAX_SHORT_ID_LENGTH = 64
+_NOT_PLAIN = re.compile(r"[^\w.:-]", re.ASCII)
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=$|-)")
 """Matches a valid `traceparent` header of W3C Trace Context. A later version may append fields."""
 
@@ -20,7 +21,7 @@ def clean_name(text: str) -> str:
 
 def shorten_id(request_id: str) -> str:
     """Return the ID as one plain word, for messages."""
-    return re.sub(r"[^\w.:-]", "_", request_id[:MAX_SHORT_ID_LENGTH], flags=re.ASCII)
+    return _NOT_PLAIN.sub("_", request_id[:MAX_SHORT_ID_LENGTH])
 
 
 def read_traceparent(header: str) -> str:

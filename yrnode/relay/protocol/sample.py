@@ -11,7 +11,6 @@ from msgspec import to_builtins
 from yrnode.relay.protocol.request_record import RequestRecord
 
 SAMPLE_SIZE = 32
-_RANDOM = random.SystemRandom()
 
 
 class RecordSample(TypedDict):
@@ -46,7 +45,7 @@ class _Reservoir:
         self.count += 1
         if self.count <= SAMPLE_SIZE:
             self._records.append(record)
-        elif (position := _RANDOM.randrange(self.count)) < SAMPLE_SIZE:
+        elif (position := random.randrange(self.count)) < SAMPLE_SIZE:  # noqa: S311  not a secret
             self._records[position] = record
 
     def take(self) -> RecordSample:
