@@ -10,7 +10,6 @@ from __future__ import annotations
 import hmac
 import secrets
 import time
-from contextlib import ExitStack
 from http import HTTPStatus
 
 from msgspec.structs import replace
@@ -22,6 +21,7 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.outcome import COMPARED_STATUSES
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import RetryBudget
+from yrnode.relay.shared_loads import CountedLoad
 
 DIGEST_LENGTH = 16
 _DIGEST_KEY = secrets.token_bytes(32)
@@ -40,7 +40,7 @@ class RejectionComparison:
         self._context = context
         self._client = client
         self._charged_budget: RetryBudget | None = None
-        self._held_place = ExitStack()
+        self._held_place: CountedLoad | None = None
 
     def begin(self, rejection: RankRejection) -> bool:
         """Record a rejection, and return whether to try another replica now. If so, prepare the request for that."""
@@ -55,7 +55,7 @@ class RejectionComparison:
         client.demand = replace(client.demand, rejected_by=rejection.target)
         if rejection.target.max_load is not None:
             # A rank that rejects at once would otherwise always have room, and draw all kept requests.
-            self._held_place.enter_context(self._context.balancer.count_load(rejection.target, client.demand.load))
+            self._held_place = self._context.balancer.count_load(rejection.target, client.demand.load)
         digest = hmac.digest(_DIGEST_KEY, client.fingerprint.encode(), "sha256")
         client.trace.record.digest = digest.hex()[:DIGEST_LENGTH]
         return True
@@ -69,7 +69,8 @@ class RejectionComparison:
 
     def release_place(self) -> None:
         """Stop counting the request in the load of the rejecting rank, once the comparison has a result."""
-        self._held_place.close()
+        if self._held_place:
+            self._held_place.release()
 
     def _keep_better(self, rejection: RankRejection) -> None:
         """Keep the first rejection, unless it is a 404. The error of a rank that has the model is more useful."""

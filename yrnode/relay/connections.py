@@ -130,7 +130,7 @@ class ClientConnection(web.RequestHandler):
         self._table = table
         self._last_body: StreamReader = EMPTY_PAYLOAD
         self._head_bytes = 0
-        self._head_start = b""
+        self._request_line = b""
         self._head_timer: asyncio.TimerHandle | None = None
         self._refusal: RelayError | None = None
 
@@ -150,7 +150,7 @@ class ClientConnection(web.RequestHandler):
         # Some clients send an empty line after a body.
         is_head = self._last_body.is_eof() and data not in (b"", b"\r\n")
         if is_head and not self._head_bytes:
-            self._head_start = data[:MAX_URL_BYTES]
+            self._request_line = data[:MAX_URL_BYTES].partition(b"\r\n")[0]
         queued = len(self._messages)
         earlier_body_bytes = self._last_body.total_bytes
         super().data_received(data)
@@ -179,7 +179,7 @@ class ClientConnection(web.RequestHandler):
         """Respond to a head beyond a limit in the API's format, and leave all other errors to aiohttp."""
         if not (self._refusal and isinstance(exc, HttpProcessingError)):
             return super().handle_error(request, status, exc, message)
-        found = _URL_PATH.match(self._head_start)
+        found = _URL_PATH.match(self._request_line)
         response = self._refusal.create_response(found[1].decode(errors="replace") if found else "")
         response.force_close()
         return response

@@ -196,7 +196,7 @@ class RelayDelivery:
         place = f" (group {attempt.group})" if attempt.group else ""
         client.trace.record.last_failure = outcome.value + place
         if attempt.stream.refusal:
-            self._history.refusing_groups.add(attempt.group)
+            self._history.refusing_groups |= {attempt.group}
             self._require_another_group(attempt.stream.refusal)
         diagnosis = await self._diagnose(attempt, outcome)
         cause = find_failure_cause(diagnosis.describe_failure(self._history.hung_groups))
@@ -207,7 +207,7 @@ class RelayDelivery:
         )
         self._record_failure(cause, attempt, failed_at)
         if cause is FailureCause.HANG:
-            self._history.hung_groups.update(removal["group"] for removal in diagnosis.list_removals())
+            self._history.hung_groups |= {removal["group"] for removal in diagnosis.list_removals()}
 
         if decision is RetryDecision.PASS_ON:
             return attempt.error

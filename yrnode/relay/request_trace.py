@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import secrets
 import time
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
@@ -78,7 +77,7 @@ class RequestTrace:
         self._is_id_final = bool(own_id)
         self._arrived_at = time.monotonic()
         self._waiting_since_s: float | None = None
-        self._last_writes: deque[bytes] = deque(maxlen=LAST_WRITES)
+        self._last_writes: list[bytes] = []
 
     @property
     def age_s(self) -> float:
@@ -117,6 +116,7 @@ class RequestTrace:
     def record_output(self, data: bytes) -> None:
         """Record a part of a successful response, for the TTFT and the usage. Callers may skip the middle parts."""
         self._last_writes.append(data[-TAIL_BYTES:])
+        del self._last_writes[:-LAST_WRITES]
         record = self.record
         if record.is_stream and record.attempts and record.attempts[-1].ttft_s is None:
             self.stage = STREAMING

@@ -74,9 +74,9 @@ class RetryHistory:
     """Whether the request was sent in a batch with other suspects of a crash."""
     was_moved_for_hang: bool = False
     """Whether an attempt has ended with a hang before its first token."""
-    hung_groups: set[str] = field(default_factory=set)
+    hung_groups: frozenset[str] = frozenset()
     """The groups whose hang has ended an attempt of the request."""
-    refusing_groups: set[str] = field(default_factory=set)
+    refusing_groups: frozenset[str] = frozenset()
     """The groups that have refused to resume the request's stream."""
     last_cause: FailureCause | None = None
     last_cause_since: float = 0.0

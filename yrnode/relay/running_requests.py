@@ -35,8 +35,7 @@ def answer_operator(running: Mapping[RequestTrace, CancelRequest], handles: Coll
         # The request's ID is no handle, because clients may use one ID for several requests.
         handle = f"{id(trace)}-{trace.record.time}"
         if not trace.is_routine and (not handles or (handle in handles and cancel(None))):
-            record = trace.copy_open_record()
-            found[handle] = {**vars(record), "attempts": list(map(vars, record.attempts)), "stage": trace.stage}
+            found[handle] = {**to_builtins(trace.copy_open_record()), "stage": trace.stage}
     return found
 
 

@@ -50,6 +50,27 @@ class SharedLoads:
         return totals
 
 
+class CountedLoad:
+    """An amount that counts in a rank's load until `release`, or until the end of a `with` block."""
+
+    def __init__(self, loads: SharedLoads, rank: Target, amount: int) -> None:
+        self._loads = loads
+        self._rank = rank
+        self._amount = amount
+        self._is_counted = loads.add(rank, amount)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        if self._is_counted:
+            self._is_counted = False
+            self._loads.add(self._rank, -self._amount)
+
+
 class _LoadRow:
     def __init__(self) -> None:
         self.rank_ids = allocate_words(_SLOTS + _MAX_PROBES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 
 import aiohttp
 from yarl import URL
@@ -19,6 +19,7 @@ from yrnode.relay.prompt_work import RankInflows
 from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.protocol.request_record import SENT, AttemptRecord
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.shared_loads import CountedLoad
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """The errors after which the target has not received the request. The session's only timeout is to connect."""
@@ -40,7 +41,7 @@ class Upstream:
         self._context = context
         self._client = client
         self._call: HandoffCall | None = None
-        self._prefill_load = ExitStack()
+        self._prefill_load: CountedLoad | None = None
         self._began_at = time.monotonic()
         self._versions = context.balancer.table.versions
         if chosen.prefill and (version := self._versions.get(chosen.prefill.group)):
@@ -68,10 +69,10 @@ class Upstream:
         self._client.trace.begin_attempt(self.record)
         try:
             if self.chosen.prefill:
-                self._prefill_load.enter_context(balancer.count_load(self.chosen.prefill, self._client.demand.size))
+                self._prefill_load = balancer.count_load(self.chosen.prefill, self._client.demand.size)
             yield
         finally:
-            self._prefill_load.close()
+            self._release_prefill()
             self._client.trace.end_attempt()
             inflows.record_rates(self._add_body(), self.record)
 
@@ -147,7 +148,11 @@ class Upstream:
         """End the attempt if its decode rank is removed before it has the request. Return whether it is ended."""
         return removed_group == self.chosen.group and self._call is not None and self._call.give_up_decode()
 
+    def _release_prefill(self) -> None:
+        if self._prefill_load:
+            self._prefill_load.release()
+
     def _record_handoff(self, prefill_url: str) -> None:
-        self._prefill_load.close()
+        self._release_prefill()
         self._client.trace.stage = SENT
         self._context.answers.record_answer([prefill_url], self._began_at)

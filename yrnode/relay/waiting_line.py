@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.shared_loads import CountedLoad
 from yrnode.relay.shared_turns import ClientTurn
 
 
@@ -25,7 +25,7 @@ class QueuedRequest:
     released: asyncio.Future[None] | None = None
     """The future that completes when the request may begin. None if it never had to wait."""
     deadline: asyncio.TimerHandle | None = None
-    reservation: ExitStack = field(default_factory=ExitStack)
+    reservation: CountedLoad | None = None
     """Holds a place at a rank from the request's release until its task runs."""
     congested_ranks: frozenset[Target] = frozenset()
     """The ranks that were congested when a place was last sought for the request."""
