@@ -108,6 +108,13 @@ def test_only_the_lines_of_the_period_are_parsed_in_whatever_order_they_are(tmp_
     assert len(parsed) == 4
 
 
+def test_a_file_that_was_last_written_after_the_clock_jumped_back_is_searched(tmp_path):
+    write_log(tmp_path, create_record("before the jump", 10), create_record("after the jump", 9000))
+    os.utime(tmp_path / FILE, (time.time() - 9000,) * 2)
+    summary = search_log(tmp_path, "n0", RequestQuery(10, since=time.time() - 3600))
+    assert list_ids(summary.latest) == ["before the jump"]
+
+
 async def test_the_overview_has_the_last_hour_of_all_relays(relays):
     relays.write("n0", create_record("old", 4000, duration_s=99.0), create_record("a", key=2, duration_s=0.25))
     relays.write("n1", create_record("b", key=2, outcome=LOST, status=502, code="no_answer", duration_s=3.0))

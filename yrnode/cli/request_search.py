@@ -62,7 +62,8 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     with open_log(directory) as files:
         if (beginning := find_beginning(directory, files)) is not None:
             gaps.append(LogGap(node, 0.0, beginning, "its older lines were rotated out or removed"))
-        for line in read_lines(files, query.since):
+        # After the clock has jumped back, a file has lines that are later than its modification time.
+        for line in read_lines(files):
             if missed := read_missed(line):
                 reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
                 gaps.append(LogGap(node, missed.since, missed.until, reason))

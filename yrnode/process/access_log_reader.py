@@ -43,9 +43,9 @@ def open_log(directory: Path) -> Iterator[LogFiles]:
         yield list(files.values())
 
 
-def read_lines(files: Iterable[BinaryIO | None], since: float) -> Iterator[bytes]:
-    """Yield all lines of the files that were written since that time."""
-    for file in _select_files(files, since):
+def read_lines(files: Iterable[BinaryIO | None]) -> Iterator[bytes]:
+    """Yield all lines of the files."""
+    for file in filter(None, files):
         file.seek(0)
         yield from iter(partial(file.readline, MAX_LINE_BYTES), b"")
 
@@ -59,7 +59,7 @@ class LogPosition:
 
     def read_new_lines(self, files: LogFiles, since: float) -> Iterator[bytes]:
         """Yield the complete lines that no earlier call has yielded, oldest first."""
-        by_first_line = {next(read_lines([file], 0.0), b""): file for file in _select_files(reversed(files), since)}
+        by_first_line = {next(read_lines([file]), b""): file for file in _select_files(reversed(files), since)}
         self._offsets = {line: self._offsets.get(line, 0) for line in by_first_line}
         for first_line, file in by_first_line.items():
             file.seek(self._offsets[first_line])
@@ -93,7 +93,7 @@ def read_missed(line: bytes) -> MissedLines | None:
 def find_beginning(directory: Path, files: LogFiles) -> float | None:
     """Return the time since which the log has no hole, or None if no line was rotated out or removed."""
     unbroken = list(takewhile(bool, files))
-    lines = read_lines(reversed(unbroken), since=0.0)
+    lines = read_lines(reversed(unbroken))
     first_line = next(lines, b"")
     try:
         with open_regular(directory / FIRST_LINE_FILE) as file:
