@@ -7,14 +7,17 @@ import time
 from dataclasses import asdict, replace
 
 import pytest
+from pydantic import TypeAdapter
 
 from tests.cli.command_line import run_command
 from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from tests.relay.test_fair_queue import FLOOD, OTHER
 from tests.relay.test_open_requests import one_rank
 from yrnode.cli import request_search, requests
+from yrnode.cli.request_parser import convert_request, parse_request
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
-from yrnode.process.access_log_reader import parse_line
+from yrnode.model.request_summary import LoggedRequest
+from yrnode.process.access_log_reader import MAX_LINE_BYTES, parse_line
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
 from yrnode.relay.request_log import _encode_line
@@ -100,12 +103,27 @@ def test_only_the_lines_of_the_period_are_parsed_in_whatever_order_they_are(tmp_
     records.append(RequestRecord('","time":1.0,', 1200.0, "10.0.0.1"))
     append_lines(tmp_path, 10**6, b"".join(map(_encode_line, records)))
     parsed = []
-    monkeypatch.setattr(
-        request_search, "parse_line", lambda kind, line: parsed.append(line) or parse_line(kind, line)
-    )
+    monkeypatch.setattr(request_search, "parse_request", lambda line: parsed.append(line) or parse_request(line))
     summary = search_log(tmp_path, "n0", RequestQuery(10, since=1000.0, until=2000.0))
     assert [request.time for request in summary.latest] == [2000.0, 1500.25, 1200.0, 1000.0]
     assert len(parsed) == 4
+
+
+@pytest.mark.parametrize("name", ["size", "duration_s", "model", "digest", "load", "error"])
+@pytest.mark.parametrize("value", [b"1", b"1.0", b'"1"', b"NaN", b"1e999", b"null", b"[", b'"\xff"', rb'"\ud800"'])
+def test_a_line_with_an_odd_value_is_parsed_as_pydantic_parses_it(name, value):
+    record = create_record("a", attempts=[AttemptRecord()])
+    setattr(record if hasattr(record, name) else record.attempts[0], name, "odd")
+    line = json.dumps(asdict(record)).encode().replace(b'"odd"', value)
+    request = parse_request(line)
+    assert repr(request and convert_request(request, "")) == repr(parse_line(TypeAdapter(LoggedRequest), line))
+
+
+def test_only_a_line_above_the_size_limit_is_skipped(tmp_path):
+    long = create_record("long", 3, model="m" * (MAX_LINE_BYTES - 1000))
+    too_long = create_record("too long", 2, model="m" * MAX_LINE_BYTES)
+    write_log(tmp_path, create_record("first", 4), long, too_long, create_record("last"))
+    assert list_ids(search_log(tmp_path, "n0", RequestQuery(10)).latest) == ["last", "long", "first"]
 
 
 def test_a_file_that_was_last_written_after_the_clock_jumped_back_is_searched(tmp_path):

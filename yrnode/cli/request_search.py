@@ -7,12 +7,12 @@ import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
 
-from pydantic import TypeAdapter
-
+from yrnode.cli.request_parser import convert_request, parse_request
 from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedRequest, RequestSummary
-from yrnode.process.access_log_reader import find_beginning, open_log, parse_line, read_lines, read_missed
+from yrnode.process.access_log_reader import find_beginning, list_missed, open_log, read_blocks, select_lines
 from yrnode.relay.protocol.request_id import shorten_id
 from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, rate_failure
 from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
@@ -23,7 +23,6 @@ MIN_NODE_CLIENTS = 1000
 The busiest client of the cluster need not be the busiest at any relay.
 """
 _TRIMMED_AFTER = 1000
-_LINE = TypeAdapter(LoggedRequest)
 _ARRIVAL = re.compile(rb'\{"id":"[^"\\]*","time":(\d+\.\d+),')
 """Matches the usual beginning of a line. The group is the request's arrival."""
 
@@ -63,26 +62,32 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
         if (beginning := find_beginning(directory, files)) is not None:
             gaps.append(LogGap(node, 0.0, beginning, "its older lines were rotated out or removed"))
         # After the clock has jumped back, a file has lines that are later than its modification time.
-        for line in read_lines(files):
-            if missed := read_missed(line):
+        for block in read_blocks(files):
+            for missed in list_missed(block):
                 reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
                 gaps.append(LogGap(node, missed.since, missed.until, reason))
-            if needle not in line or _is_outside_period(line, query):
-                continue
-            if (request := parse_line(_LINE, line)) and query.matches(request):
-                request.node = node
-                builder.add_request(request)
+            builder.add_requests(_find_requests(select_lines(block, needle), query))
     builder.add_summary(RequestSummary(gaps=_clip_gaps(gaps, query)))
-    return builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
+    summary = builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
+    for requests in (summary.latest, summary.slowest, summary.failed):
+        requests[:] = [convert_request(request, node) for request in requests]
+    return summary
 
 
-def _is_outside_period(line: bytes, query: RequestQuery) -> bool:
-    """Whether the line's beginning shows that it need not be parsed.
+def _find_requests(lines: Iterable[bytes], query: RequestQuery) -> list[LoggedRequest]:
+    """Return the requests that match. A line is not parsed if its beginning shows that it is outside the period.
 
     Each line is tested, because the log is not sorted: a request is logged at its end, and the clock may jump back.
     """
-    arrival = _ARRIVAL.match(line)
-    return arrival is not None and not query.since <= float(arrival[1]) <= query.until
+    found = []
+    for line in lines:
+        arrival = _ARRIVAL.match(line)
+        if arrival and not query.since <= float(arrival[1]) <= query.until:
+            continue
+        request = parse_request(line)
+        if request is not None and query.matches(request):
+            found.append(request)
+    return found
 
 
 def summarize_open(requests: Sequence[LoggedRequest]) -> RequestSummary:
@@ -118,21 +123,25 @@ class _SummaryBuilder:
         self._clients: dict[tuple[str, str], ClientUsage] = {}
         self._keys: dict[str, KeyUsage] = {}
 
-    def add_request(self, request: LoggedRequest) -> None:
+    def add_requests(self, requests: Sequence[LoggedRequest]) -> None:
         summary = self._summary
-        has_failed = request.outcome not in (COMPLETED, CANCELLED)
-        summary.count += 1
-        summary.failed_count += has_failed
-        summary.latest.append(request)
-        summary.slowest.append(request)
-        if has_failed:
-            summary.failed.append(request)
-        usage = ClientUsage(request.address, request.key, 1, int(has_failed), request.duration_s, request.key_name)
-        self._add_usage(usage)
-        if uses_tokens(request.method, request.api, request.outcome, request.attempts):
-            tokens = request.prompt_tokens, request.cached_tokens, request.completion_tokens
-            uncounted = {kind: 1 for kind, count in zip(TOKEN_KINDS, tokens, strict=True) if count is None}
-            self._add_tokens(KeyUsage(_name_key(request), 1, *tokens, uncounted))
+        summary.count += len(requests)
+        summary.latest += requests
+        summary.slowest += requests
+        for request in requests:
+            key_name = _name_key(request)
+            client = self._find_client(request, key_name)
+            client.requests += 1
+            client.duration_s += request.duration_s
+            if request.outcome not in (COMPLETED, CANCELLED):
+                client.failed += 1
+                summary.failed_count += 1
+                summary.failed.append(request)
+            if uses_tokens(request.method, request.api, request.outcome, request.attempts):
+                usage = self._find_key(key_name)
+                usage.requests += 1
+                _add_tokens(usage, request)
+                _count_unknown_tokens(usage, request)
         if len(summary.latest) > 2 * self._limit + _TRIMMED_AFTER:
             self._trim_lists()
 
@@ -148,10 +157,10 @@ class _SummaryBuilder:
         summary.missing_nodes |= other.missing_nodes
         summary.unread_relays |= other.unread_relays
         summary.gaps += other.gaps
-        for usage in other.clients:
-            self._add_usage(usage)
-        for tokens in other.keys:
-            self._add_tokens(tokens)
+        for client in other.clients:
+            self._add_client(client)
+        for usage in other.keys:
+            self._add_key(usage)
 
     def build(self, max_clients: int) -> RequestSummary:
         self._trim_lists()
@@ -159,34 +168,59 @@ class _SummaryBuilder:
         self._summary.keys = sorted(self._keys.values(), key=_rank_usage)
         return self._summary
 
-    def _add_usage(self, usage: ClientUsage) -> None:
-        known = self._clients.setdefault((usage.address, _name_key(usage)), usage)
-        if known is not usage:
-            known.requests += usage.requests
-            known.open_requests += usage.open_requests
-            known.failed += usage.failed
-            known.duration_s += usage.duration_s
+    def _find_client(self, source: LoggedRequest | ClientUsage, key_name: str) -> ClientUsage:
+        """Return the sums of a client, which begin at 0."""
+        client = self._clients.get((source.address, key_name))
+        if client is None:
+            client = ClientUsage(source.address, source.key, 0, 0, 0.0, source.key_name)
+            self._clients[source.address, key_name] = client
+        return client
 
-    def _add_tokens(self, usage: KeyUsage) -> None:
-        known = self._keys.setdefault(usage.key_name, usage)
-        if known is not usage:
-            known.requests += usage.requests
-            known.prompt_tokens = _add_known(known.prompt_tokens, usage.prompt_tokens)
-            known.cached_tokens = _add_known(known.cached_tokens, usage.cached_tokens)
-            known.completion_tokens = _add_known(known.completion_tokens, usage.completion_tokens)
-            for kind, count in usage.uncounted_requests.items():
-                known.uncounted_requests[kind] = known.uncounted_requests.get(kind, 0) + count
+    def _find_key(self, key_name: str) -> KeyUsage:
+        """Return the sums of a key, which begin as unknown."""
+        if key_name not in self._keys:
+            self._keys[key_name] = KeyUsage(key_name, 0, None, None, None, {})
+        return self._keys[key_name]
+
+    def _add_client(self, client: ClientUsage) -> None:
+        total = self._find_client(client, _name_key(client))
+        total.requests += client.requests
+        total.open_requests += client.open_requests
+        total.failed += client.failed
+        total.duration_s += client.duration_s
+
+    def _add_key(self, usage: KeyUsage) -> None:
+        total = self._find_key(usage.key_name)
+        total.requests += usage.requests
+        _add_tokens(total, usage)
+        for kind, count in usage.uncounted_requests.items():
+            total.uncounted_requests[kind] = total.uncounted_requests.get(kind, 0) + count
 
     def _trim_lists(self) -> None:
         summary = self._summary
-        summary.open = heapq.nsmallest(self._limit, summary.open, key=lambda each: each.time)
-        summary.latest = heapq.nlargest(self._limit, summary.latest, key=lambda each: each.time)
-        summary.slowest = heapq.nlargest(self._limit, summary.slowest, key=lambda each: each.duration_s)
+        summary.open = heapq.nsmallest(self._limit, summary.open, key=attrgetter("time"))
+        # Sorting is faster than a heap here, because the log is almost sorted by time.
+        summary.latest = sorted(summary.latest, key=attrgetter("time"), reverse=True)[: self._limit]
+        summary.slowest = heapq.nlargest(self._limit, summary.slowest, key=attrgetter("duration_s"))
         summary.failed = heapq.nlargest(self._limit, summary.failed, key=_rank_failure)
 
 
-def _add_known(total: int | None, count: int | None) -> int | None:
-    return total if count is None else (total or 0) + count
+def _add_tokens(total: KeyUsage, source: LoggedRequest | KeyUsage) -> None:
+    """Add the known counts. A sum stays None until one of its counts is known."""
+    if source.prompt_tokens is not None:
+        total.prompt_tokens = (total.prompt_tokens or 0) + source.prompt_tokens
+    if source.cached_tokens is not None:
+        total.cached_tokens = (total.cached_tokens or 0) + source.cached_tokens
+    if source.completion_tokens is not None:
+        total.completion_tokens = (total.completion_tokens or 0) + source.completion_tokens
+
+
+def _count_unknown_tokens(total: KeyUsage, request: LoggedRequest) -> None:
+    counts = request.prompt_tokens, request.cached_tokens, request.completion_tokens
+    if None in counts:
+        for kind, count in zip(TOKEN_KINDS, counts, strict=True):
+            if count is None:
+                total.uncounted_requests[kind] = total.uncounted_requests.get(kind, 0) + 1
 
 
 def _rank_usage(usage: KeyUsage) -> tuple[int, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import re
 import time
@@ -19,6 +20,7 @@ from yrnode.relay.protocol.access_log import FIRST_LINE_FILE, MISSED_KEY, Missed
 from yrnode.relay.protocol.request_record import RequestRecord
 
 MAX_LINE_BYTES = 1 << 20
+_BLOCK_BYTES = 1 << 16
 RECORD = TypeAdapter(RequestRecord)
 _MISSED = re.compile(rb',"%s":(\[[^]"]*\])\}$' % MISSED_KEY.encode())
 _MISSED_LINES = TypeAdapter(MissedLines)
@@ -43,11 +45,24 @@ def open_log(directory: Path) -> Iterator[LogFiles]:
         yield list(files.values())
 
 
-def read_lines(files: Iterable[BinaryIO | None]) -> Iterator[bytes]:
-    """Yield all lines of the files."""
+def read_blocks(files: Iterable[BinaryIO | None]) -> Iterator[bytes]:
+    """Yield the content of the files in blocks of whole lines. A line is cut after `MAX_LINE_BYTES`."""
     for file in filter(None, files):
         file.seek(0)
-        yield from iter(partial(file.readline, MAX_LINE_BYTES), b"")
+        while block := file.read(_BLOCK_BYTES):
+            last_line = block[block.rfind(b"\n") + 1 :]
+            yield block + file.readline(MAX_LINE_BYTES - len(last_line))
+
+
+def select_lines(block: bytes, needle: bytes = b"") -> Iterable[bytes]:
+    """Return the lines of a block that contain the needle, with their line breaks."""
+    if not needle:
+        return io.BytesIO(block)
+    return [line for line in io.BytesIO(block) if needle in line] if needle in block else []
+
+
+def _read_lines(files: Iterable[BinaryIO | None]) -> Iterator[bytes]:
+    return chain.from_iterable(map(select_lines, read_blocks(files)))
 
 
 class LogPosition:
@@ -59,7 +74,7 @@ class LogPosition:
 
     def read_new_lines(self, files: LogFiles, since: float) -> Iterator[bytes]:
         """Yield the complete lines that no earlier call has yielded, oldest first."""
-        by_first_line = {next(read_lines([file]), b""): file for file in _select_files(reversed(files), since)}
+        by_first_line = {next(_read_lines([file]), b""): file for file in _select_files(reversed(files), since)}
         self._offsets = {line: self._offsets.get(line, 0) for line in by_first_line}
         for first_line, file in by_first_line.items():
             file.seek(self._offsets[first_line])
@@ -90,10 +105,15 @@ def read_missed(line: bytes) -> MissedLines | None:
     return parse_line(_MISSED_LINES, found[1]) if found else None
 
 
+def list_missed(block: bytes) -> list[MissedLines]:
+    """List the requests that the lines of a block report as not logged."""
+    return list(filter(None, map(read_missed, select_lines(block, MISSED_KEY.encode()))))
+
+
 def find_beginning(directory: Path, files: LogFiles) -> float | None:
     """Return the time since which the log has no hole, or None if no line was rotated out or removed."""
     unbroken = list(takewhile(bool, files))
-    lines = read_lines(reversed(unbroken))
+    lines = _read_lines(reversed(unbroken))
     first_line = next(lines, b"")
     try:
         with open_regular(directory / FIRST_LINE_FILE) as file:
