@@ -13,14 +13,20 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
+from yrnode.model.line_pattern import LinePattern
+
 Address = IPv4Address | IPv6Address
 
-_IPV4 = re.compile(r"(?<!\d)(?<!\d\.)(?:\d{1,3}\.){3}\d{1,3}(?![\dA-Za-z]|\.\d)", re.ASCII)
+# The first digit comes before the tests of what precedes it, because the search then skips all other characters fast.
+_IPV4 = re.compile(r"\d(?<!\d\d)(?<!\d\.\d)\d{0,2}\.\d{1,3}\.\d{1,3}\.\d{1,3}(?![\dA-Za-z]|\.\d)", re.ASCII)
 _IPV6 = re.compile(
     r"(?<![\da-f])(?:[23][\da-f]{3}|f[c-e][\da-f]{2}|64(?=:ff9b)|::ffff)(?::[\da-f]{0,5}){2,8}",
     re.IGNORECASE | re.ASCII,
 )
 """Only the ranges in use, because a name such as `add::face` is a valid address too. A port may follow."""
+_IPV6_LINES = LinePattern(_IPV6)
+_IPV6_HINT = re.compile(r":(?::|(?:[0-9a-fA-F]+:){6})")
+"""Each valid address has two colons in a row, or eight groups."""
 _NETMASK = re.compile(r"255\.255\.\d+\.\d+")
 _CACHED_ADDRESSES = 4096
 """An access log has the same few addresses in each line."""
@@ -55,7 +61,9 @@ class AddressFilter:
         self._numbers = itertools.count(1)
 
     def __call__(self, text: str) -> str:
-        return _IPV6.sub(self._replace, _IPV4.sub(self._replace, text))
+        text = _IPV4.sub(self._replace, text)
+        hints = (match.start() for match in _IPV6_HINT.finditer(text))
+        return _IPV6_LINES.replace_matches(self._replace, text, hints)
 
     def _replace(self, match: re.Match[str]) -> str:
         address, rest = _parse_address(match[0])

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
+from yrnode.model.line_pattern import LinePattern, find_texts, find_words
 from yrnode.model.secrets import (
     AUTHORIZATION,
     FLAG_FORM,
@@ -74,6 +75,14 @@ _PRIVATE_KEY = re.compile(
     r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL
 )
 
+# These patterns take seconds for a whole log, so they search only the lines with one of their words.
+_NAME_WORDS = ("token", "key", "credential", "secret", "pass", "pwd", "auth", "jwt", "salt")
+"""Each of `SECRET_NAMES` contains one of them."""
+_KNOWN_FORM_WORDS = ("bearer", "sk-", "hf_", "ghp_", "gho_", "ghu_", "ghs_", "ghr_", "akia", "eyj")
+_FLAG_LINES = LinePattern(_FLAG)
+_ASSIGNMENT_LINES = LinePattern(_ASSIGNMENT)
+_KNOWN_FORM_LINES = LinePattern(_KNOWN_FORM)
+
 
 def shorten_text(text: str, max_length: int) -> str:
     """Cut the text between words: a half secret would no longer be recognized."""
@@ -94,19 +103,21 @@ class Redactor:
             else rf"(?<![a-zA-Z0-9]){re.escape(form)}(?![a-zA-Z0-9])"
             for form in sorted(forms, key=len, reverse=True)
         ]
-        self._known = re.compile("|".join(patterns)) if patterns else None
+        self._forms = forms
+        self._known = LinePattern(re.compile("|".join(patterns))) if patterns else None
 
     def __call__(self, text: str) -> str:
         """Return the redacted text, which is also valid in UTF-8: file names may contain single surrogates."""
         text = text.encode("utf-8", "backslashreplace").decode()
         if self._known is not None:
-            text = self._known.sub(REDACTED, text)
+            text = self._known.replace_matches(lambda _: REDACTED, text, find_texts(text, self._forms))
         text = WEBHOOK_URL.sub(rf"\1{REDACTED}", text)
         text = _PRIVATE_KEY.sub(rf"\1{REDACTED}", text)
         text = _URL_CREDENTIALS.sub(rf"\1{REDACTED}@", redact_probable_secrets(text))
-        text = _ASSIGNMENT.sub(_redact_value, _FLAG.sub(_redact_value, text))
+        for pattern in (_FLAG_LINES, _ASSIGNMENT_LINES):
+            text = pattern.replace_matches(_redact_value, text, find_words(text, _NAME_WORDS))
         text = _API_KEYS.sub(lambda match: match[1] + _NEXT_KEY.sub(_redact_value, match[2]), text)
-        return _KNOWN_FORM.sub(lambda match: (match[1] or "") + REDACTED, text)
+        return _KNOWN_FORM_LINES.replace_matches(_redact_known_form, text, find_words(text, _KNOWN_FORM_WORDS))
 
 
 def find_secret_values(data: object, name: str = "") -> list[str]:
@@ -205,6 +216,11 @@ def _list_written_forms(value: str) -> set[str]:
     # The text of a revision may be a value in JSON.
     forms |= {json.dumps(form)[1:-1] for form in forms}
     return {form for form in forms if len(form) >= MIN_SECRET_LENGTH}
+
+
+def _redact_known_form(match: re.Match[str]) -> str:
+    """Keep the word "bearer"."""
+    return (match[1] or "") + REDACTED
 
 
 def _redact_value(match: re.Match[str]) -> str:
