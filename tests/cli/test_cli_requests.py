@@ -14,8 +14,8 @@ from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from tests.relay.test_fair_queue import FLOOD, OTHER
 from tests.relay.test_open_requests import one_rank
 from yrnode.features.requests import command, log_search
-from yrnode.cli.request_parser import convert_request, parse_request
 from yrnode.features.requests.log_search import RequestQuery, join_summaries, search_log
+from yrnode.features.requests.request_parser import convert_request, parse_request
 from yrnode.model.request_summary import LoggedRequest
 from yrnode.process.access_log_reader import MAX_LINE_BYTES, parse_line
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines

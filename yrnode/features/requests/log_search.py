@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from pathlib import Path
 
-from yrnode.cli.request_parser import convert_request, parse_request
+from yrnode.features.requests.request_parser import convert_request, parse_request
 from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedRequest, RequestSummary
 from yrnode.process.access_log_reader import find_beginning, list_missed, open_log, read_blocks, select_lines
 from yrnode.relay.protocol.request_id import shorten_id
