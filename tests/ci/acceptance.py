@@ -92,6 +92,7 @@ SCENARIOS = {
     "the browser": ("api/test_page_in_browser.py",),
     "the event loop": ("node/test_event_loop_guard.py::test_the_event_loop_uses_no_file_in_the_life_of_a_node",),
     "defects of explanations": ("node/test_broken_explanations.py",),
+    "a daemon without features": ("node/test_features.py::test_a_daemon_without_features_restarts_a_killed_rank",),
     "the real vllm-ascend": (
         REAL_PREFILL_AND_DECODE,
         f"ascend/test_resumed_streams.py::test_a_cut_after_any_event_changes_nothing[{NEWEST}]",

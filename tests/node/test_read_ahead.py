@@ -124,6 +124,32 @@ def test_it_can_be_turned_off(tmp_path: Path) -> None:
     assert state.components["rank/g0/0"].spec.weights is None
 
 
+@pytest.mark.parametrize(
+    ("file_system", "model", "restarts", "is_read"),
+    [
+        ("xfs", "shared", {}, True),
+        ("xfs", "links", {}, True),
+        *((kind, "shared", {}, False) for kind in ("nfs4", "lustre", "fuse.sshfs", "dpc")),
+        ("nfs4", "link", {}, False),
+        ("nfs4", "links", {}, False),
+        ("nfs4", "shared", {"read_ahead": True}, True),
+    ],
+)
+def test_by_default_only_a_local_disk_is_read(tmp_path, monkeypatch, file_system, model, restarts, is_read):
+    files = create_model(tmp_path / "shared")
+    (tmp_path / "link").symlink_to(tmp_path / "shared")
+    (tmp_path / "links").mkdir()
+    for file in files:
+        (tmp_path / "links" / file.name).symlink_to(file)
+    mounts = tmp_path / "mountinfo"
+    mounts.write_text(f"1 0 8:1 / / rw - ext4 a rw\n2 1 0:9 / {tmp_path}/shared rw - {file_system} b rw\n")
+    monkeypatch.setattr(feature, "MOUNTS_FILE", mounts)
+    source = create_state(tmp_path, tmp_path / model, restarts=restarts).components["rank/g0/0"].spec.weights
+    status, position = feature.run_helper(source, None, 0, 2 * MB)
+    assert (status, position) == ((WeightStatus(2 * MB, 2 * MB), 2 * MB) if is_read else (WeightStatus(), 0))
+    assert [read_share(file) == 1 for file in files] == [is_read] * len(files)
+
+
 def test_models_share_the_budget_and_groups_share_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feature, "read_budget", lambda worker: 3 * MB)
     create_model(tmp_path / "a")
@@ -144,7 +170,7 @@ def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(
 ) -> None:
     monkeypatch.setattr(feature, "read_budget", lambda worker: 4 * MB)
     files = create_model(tmp_path / "local")
-    state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local")
+    state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local", restarts={"read_ahead": True})
     with contextlib.closing(FreezableMount(tmp_path / "remote", "fuse")) as mount, mount.frozen():
         asyncio.run(run_until(state, lambda _: all(read_share(file) == 1 for file in files)))
 

@@ -127,8 +127,9 @@ class Restarts(Model):
     only_exits: bool = False
     """Restart only after a process has exited or a machine is lost. Hangs, failed checks and late starts are
     reported, and wait for an operator. For the first days on new hardware."""
-    read_ahead: bool = True
-    """Read the weights of a local model into free memory while its group stops and starts."""
+    read_ahead: bool | None = None
+    """Read a model's weights into free memory while its group stops and starts. When left out: only from a local
+    disk."""
     compile_dir: FilePath | None = None
     """Directory in which the ranks keep compiled graphs, kernels and bytecode for later starts. When left out:
     `compiled` in `state_dir`. A rank uses a new value from its next start on."""

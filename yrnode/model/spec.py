@@ -86,6 +86,8 @@ class WeightSource:
 
     path: str
     load_format: str
+    needs_local_disk: bool = False
+    """They are not read ahead from shared storage, where every node would read whole files from one server."""
 
 
 @dataclass(frozen=True)

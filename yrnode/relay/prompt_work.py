@@ -24,7 +24,7 @@ _RANK_NUMBERS = 3
 
 
 class Inflow(Struct, frozen=True):
-    """A reading of the request bytes that a rank has received: a decaying sum, and the total since the start."""
+    """A sample of the request bytes that a rank has received: a decaying sum, and the total since the start."""
 
     recent: float
     total: float

@@ -19,8 +19,10 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import Account, WeightSource
 from yrnode.node import background
 from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureContext
+from yrnode.process.paths import list_directory, parse_mounts, read_text
 from yrnode.process.python_command import build_script_command
 from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.preflight.file_systems import LOCAL, get_file_system
 from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 from yrnode.telemetry.gauges import MetricFamilies
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson, WeightsJson
 
 HELPER = Path(__file__).with_name("read_ahead_helper.py")
+MOUNTS_FILE = Path("/proc/self/mountinfo")
 PERIOD_S = 1.0
 READ_DURATION_S = 3.0
 MEASURE_PERIOD_S = 60.0
@@ -138,8 +141,20 @@ class ReadAhead(DaemonFeature):
         await background.cancel_tasks(self._task, *(r.task for r in self._models.values() if r.task))
 
 
+def is_on_local_disk(model: Path) -> bool:
+    """Whether the model is on a local disk, and also the files to which its directory links."""
+    mounts = parse_mounts(read_text(MOUNTS_FILE))
+
+    def is_local(path: Path) -> bool:
+        return get_file_system(path, mounts).startswith(LOCAL)
+
+    return is_local(model) and all(is_local(model / name) for name in list_directory(model))
+
+
 def run_helper(source: WeightSource, account: Account | None, position: int, limit: int) -> tuple[WeightStatus, int]:
     """Return the status and the next position. Blocks for as long as the model's mount does."""
+    if source.needs_local_disk and not is_on_local_disk(Path(source.path)):
+        return WeightStatus(), position
     if account is not None and account.uid < 0:
         return WeightStatus(error=f"this host has no user {account.name}"), position
     ids = (account.uid, account.gid, *account.groups) if account else ()

@@ -99,7 +99,6 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     env = _build_server_environment(host, server, group, program, args) | key_variables
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
-    reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
     unknown = describe_unknown(list_rank_connectors(argv))
     unknown = unknown or decode_ranks.describe_unknown_prefills(cluster, server.group)
     spec = ComponentSpec(
@@ -123,7 +122,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,
         required_ports=tuple(_list_required_ports(host, server, group, args)),
         device_shares=dict.fromkeys(server.devices, get_memory_share(args)),
-        weights=WeightSource(group.model, str(args.get("load-format", "auto"))) if reads_ahead else None,
+        weights=_find_weights(group.model, args, cluster.restarts.read_ahead),
         compile_dir=cluster.restarts.compile_dir or host.directories.state_dir / "compiled",
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
@@ -234,6 +233,13 @@ def derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]
     peer = host.cluster.groups.get(find_peer(host.cluster, server.group) or "")
     transfer = kv_connectors.build_transfer_config(group, peer, server.first_rank)
     return args if transfer is None else {**args, "kv-transfer-config": to_json(transfer)}
+
+
+def _find_weights(model: str, args: Mapping[str, object], read_ahead: bool | None) -> WeightSource | None:
+    """Return the weights to read ahead. A model from a hub has no known directory."""
+    if read_ahead is False or not model.startswith("/"):
+        return None
+    return WeightSource(model, str(args.get("load-format", "auto")), needs_local_disk=read_ahead is None)
 
 
 def _build_checks(
