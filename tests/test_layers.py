@@ -139,7 +139,8 @@ def test_every_module_belongs_to_a_layer() -> None:
 
 
 def test_the_architecture_names_every_package() -> None:
-    named = re.findall(r"^\| `(\w+)/` \|", (ROOT.parent / "ARCHITECTURE.md").read_text("utf-8"), re.MULTILINE)
+    parts = re.findall(r"^\| \*\*.*", (ROOT.parent / "ARCHITECTURE.md").read_text("utf-8"), re.MULTILINE)
+    named = re.findall(r"`(\w+)/`", "\n".join(parts))
     assert sorted(named) == sorted(file.parent.name for file in ROOT.glob("*/__init__.py"))
 
 

@@ -31,7 +31,7 @@ class Inflow(Struct, frozen=True):
     at: float
 
     def compute_rate_until(self, later: Inflow) -> int:
-        """Return the bytes per second shortly before and between both readings."""
+        """Return the bytes per second shortly before and between both samples."""
         return round((self.recent + later.total - self.total) / (MEMORY_S + later.at - self.at))
 
 
