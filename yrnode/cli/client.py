@@ -8,6 +8,7 @@ import contextlib
 import hashlib
 import http.client
 import json
+import math
 import os
 import shlex
 import socket
@@ -23,10 +24,10 @@ from typing import TYPE_CHECKING, Any
 from yrnode import __version__
 from yrnode.config.paths import CONTROL_SOCKET, find_file, find_run_dir
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.process.lock import LOCK_FILE, is_node_locked
 
 if TYPE_CHECKING:
     from yrnode.config.cluster import Cluster
+    from yrnode.interface.availability import AvailabilityJson
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to a server that listens on all)
 
@@ -368,6 +369,8 @@ class DaemonClient:
             )
 
     def _explain_outage(self) -> DaemonUnreachable:
+        from yrnode.process.lock import LOCK_FILE, is_node_locked
+
         location = self._location
         with contextlib.suppress(OSError):
             if not location.socket.exists() and is_node_locked(location.state_dir):
@@ -419,3 +422,9 @@ def _check_status(status: int, data: Any) -> Any:
     if status == 400:
         raise UsageError(error)
     raise CommandFailed(error if status == 409 else f"rejected by yrnode: {error}")
+
+
+def read_availability(client: DaemonClient, since: float, until: float | None = None) -> "AvailabilityJson":
+    end = "" if until is None else f"&until={math.ceil(until)}"
+    report: AvailabilityJson = client.get_json(f"/availability?since={math.floor(since)}{end}")
+    return report

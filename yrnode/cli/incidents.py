@@ -13,14 +13,13 @@ from yrnode.api.card_text import format_line, list_card_lines
 from yrnode.api.cards import format_incident_length
 from yrnode.api.timestamps import format_local_time
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
-from yrnode.cli.client import DaemonClient, locate_daemon
+from yrnode.cli.client import DaemonClient, locate_daemon, read_availability
 from yrnode.cli.events import format_event
 from yrnode.cli.status_summary import WRITER
 from yrnode.cli.table import format_seconds, format_table, print_result
 from yrnode.model.text import sanitize_text
 
 if TYPE_CHECKING:
-    from yrnode.interface.availability import AvailabilityJson
     from yrnode.interface.incidents import CurrentIncidentJson, IncidentFactsJson, OpenIncidentJson, PastIncidentJson
     from yrnode.interface.outputs import Incidents, Timeline
 
@@ -132,9 +131,3 @@ def _format_list(incidents: Incidents) -> list[str]:
             lines.append(repetition["advice"]["text"])
         rows += [(" ", " ", " ", " ", line) for line in lines]
     return format_table(TITLES, rows)
-
-
-def read_availability(client: DaemonClient, since: float, until: float | None = None) -> AvailabilityJson:
-    end = "" if until is None else f"&until={math.ceil(until)}"
-    report: AvailabilityJson = client.get_json(f"/availability?since={math.floor(since)}{end}")
-    return report

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.timestamps import format_local_time
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
-from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.incidents import read_availability
+from yrnode.cli.client import DaemonClient, locate_daemon, read_availability
 from yrnode.cli.status_tables import build_relay_table
 from yrnode.cli.table import format_seconds, format_table, print_result
 from yrnode.model.errors import UsageError
