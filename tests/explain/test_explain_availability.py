@@ -14,7 +14,7 @@ from tests.policy.incident_snapshots import NO_ETCD, NODES, add_router, cluster,
 from tests.policy.replica_snapshots import add_replica
 from tests.policy.snapshots import ME, record
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.status.serving_level import observe_serving
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.features.availability.journal import CUT_OFF, Observation, add_observation
 from yrnode.features.availability.report import compute_availability, select_window
 from yrnode.features.availability.timeline import join_intervals, limit_timeline, merge_timelines

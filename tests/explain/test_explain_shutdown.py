@@ -6,7 +6,7 @@ import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.status.serving_level import observe_serving
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.revision import RolloutState

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.growth.clusters import GROUP, ME, NOW, PASSED, create_spec, make
 from yrnode.api.status import build_status
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.status.serving_level import observe_serving
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest, RestartRequest, StoredRecord
 from yrnode.model.facts import ComponentView, Connection, NodeAbsence, ReplicaFailure

@@ -13,13 +13,13 @@ from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.groups import list_phases
 from yrnode.explain.incidents.headline import ServingState, describe_headline
 from yrnode.explain.incidents.overview import Overview, build_overview
+from yrnode.explain.incidents.present_roles import list_single_points
 from yrnode.explain.incidents.problems import describe_problem
 from yrnode.explain.incidents.repetition import list_recent_repetitions
 from yrnode.explain.incidents.repetition_advice import describe_pattern
 from yrnode.explain.incidents.routers import holds_address
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.explain.status.operation_progress import estimate_remaining_time
-from yrnode.explain.status.present_roles import list_single_points
-from yrnode.explain.status.serving_level import observe_serving
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.derived import derive_once
 from yrnode.model.event import Event, EventType

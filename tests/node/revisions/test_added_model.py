@@ -9,7 +9,7 @@ from yrnode.explain.incidents.headline import evaluate_headline
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.parts import Condition, HeadlinePart
 from yrnode.explain.incidents.routers import list_unrouted_nodes
-from yrnode.explain.status.serving_level import observe_serving
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout, RolloutState

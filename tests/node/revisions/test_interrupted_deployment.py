@@ -16,7 +16,7 @@ from yrnode.config import own_image
 from yrnode.deploy import lease
 from yrnode.deploy.containers.container_state import ContainerSpec, FoundContainer, HostContainers
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.status.serving_level import observe_serving
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.features.notifications.situation import read_situation
 from yrnode.model.action import AcceptRequest
 from yrnode.model.cluster import REQUEST_MARK, Fence, OperatorCommand, OperatorRequest

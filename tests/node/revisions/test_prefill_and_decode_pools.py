@@ -10,7 +10,7 @@ from tests.node.revisions.two_revisions import Edits, TwoRevisions
 from tests.policy.incident_snapshots import add_health, get_status
 from yrnode.config.layout import list_backends
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.status.present_roles import list_single_points
+from yrnode.explain.incidents.present_roles import list_single_points
 from yrnode.model.escalation import Escalation
 from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import GroupState, Phase, PhaseReport

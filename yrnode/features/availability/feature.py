@@ -10,7 +10,7 @@ from aiohttp import web
 
 from yrnode.api.routes import LIMITS, NODE, QueryNumber, parse_number
 from yrnode.explain.incidents.overview import Overview
-from yrnode.explain.status.serving_level import observe_serving
+from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.features.availability.history_store import HistoryStore
 from yrnode.features.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.features.availability.response import DEFAULT_WINDOW_S, build_availability

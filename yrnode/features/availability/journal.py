@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.explain.incidents.parts import Condition
-from yrnode.explain.status.serving_level import CUT_OFF, Observation
+from yrnode.explain.incidents.serving_level import CUT_OFF, Observation
 from yrnode.features.availability.timeline import RESOLUTION_S, cut_timeline, join_intervals
 from yrnode.model.availability import AGREED, SUSPECTED, Interval, IntervalCause, ServingLevel, Timeline
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from yrnode.explain.status.present_roles import collect_roles
-from yrnode.explain.status.serving_level import CUT_OFF, Observation
+from yrnode.explain.incidents.present_roles import collect_roles
+from yrnode.explain.incidents.serving_level import CUT_OFF, Observation
 from yrnode.features.availability import sharing
 from yrnode.features.availability.downtime_log import RECORD_PERIOD_S, DowntimeLog
 from yrnode.features.availability.downtimes import find_outages

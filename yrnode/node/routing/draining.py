@@ -17,7 +17,7 @@ import aiohttp
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends, list_node_groups
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.status.present_roles import list_single_points
+from yrnode.explain.incidents.present_roles import list_single_points
 from yrnode.explain.status.single_points import describe_drain
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorCommand, OperatorRequest

@@ -10,7 +10,7 @@ from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.headline import Headline, ServingState, describe_parts
 from yrnode.explain.incidents.overview import Overview
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
-from yrnode.explain.status.present_roles import collect_roles
+from yrnode.explain.incidents.present_roles import collect_roles
 from yrnode.explain.status.single_points import RiskEffect, find_single_points
 from yrnode.model.availability import AGREED, SUSPECTED, WITNESSED, IntervalCause, ServingLevel
 from yrnode.model.cause import Reason
