@@ -57,7 +57,7 @@ async def test_an_error_of_a_feature_is_reported_and_affects_no_other():
     def catch(step):
         try:
             yield
-        except ValueError:
+        except (ValueError, RuntimeError):
             errors.append(step)
 
     features = FeatureSet(catch)
@@ -69,6 +69,8 @@ async def test_an_error_of_a_feature_is_reported_and_affects_no_other():
     assert [(sample.name, sample.value) for sample in family.samples] == [("yrnode_observed", 1)]
     assert (calls, status) == (["observe", "close"], {"counting": True})
     assert errors == ["unbuildable", *["broken"] * 8]
+    features.observe(None, snapshot())
+    assert errors.count("unbuildable") == 2
 
 
 @pytest.mark.long

@@ -144,9 +144,11 @@ def test_by_default_only_a_local_disk_is_read(tmp_path, monkeypatch, file_system
     mounts = tmp_path / "mountinfo"
     mounts.write_text(f"1 0 8:1 / / rw - ext4 a rw\n2 1 0:9 / {tmp_path}/shared rw - {file_system} b rw\n")
     monkeypatch.setattr(feature, "MOUNTS_FILE", mounts)
-    source = create_state(tmp_path, tmp_path / model, restarts=restarts).components["rank/g0/0"].spec.weights
-    status, position = feature.run_helper(source, None, 0, 2 * MB)
-    assert (status, position) == ((WeightStatus(2 * MB, 2 * MB), 2 * MB) if is_read else (WeightStatus(), 0))
+    monkeypatch.setattr(feature, "read_budget", lambda worker: 4 * MB)
+    state = create_state(tmp_path, tmp_path / model, restarts=restarts)
+    # Weights that are not read are still measured, and get no limit.
+    expected = WeightStatus(2 * MB, 2 * MB, 2 * MB) if is_read else WeightStatus(2 * MB, 0)
+    asyncio.run(run_until(state, lambda weights: weights.get("g0") == expected))
     assert [read_share(file) == 1 for file in files] == [is_read] * len(files)
 
 
@@ -170,7 +172,7 @@ def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(
 ) -> None:
     monkeypatch.setattr(feature, "read_budget", lambda worker: 4 * MB)
     files = create_model(tmp_path / "local")
-    state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local", restarts={"read_ahead": True})
+    state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local")
     with contextlib.closing(FreezableMount(tmp_path / "remote", "fuse")) as mount, mount.frozen():
         asyncio.run(run_until(state, lambda _: all(read_share(file) == 1 for file in files)))
 

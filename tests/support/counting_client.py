@@ -33,7 +33,7 @@ def stream_answer(endpoint, tokens):
 
 @contextlib.contextmanager
 def open_request(base, **body):
-    """Request a completion. The client leaves after the block, without sample the answer."""
+    """Request a completion. The client leaves after the block, without reading the answer."""
     data = json.dumps({"model": "demo", "ignore_eos": True, **body})
     with contextlib.closing(
         http.client.HTTPConnection(base.removeprefix("http://"), timeout=scale(120))

@@ -79,6 +79,7 @@ _PRIVATE_KEY = re.compile(
 _NAME_WORDS = ("token", "key", "credential", "secret", "pass", "pwd", "auth", "jwt", "salt")
 """Each of `SECRET_NAMES` contains one of them."""
 _KNOWN_FORM_WORDS = ("bearer", "sk-", "hf_", "ghp_", "gho_", "ghu_", "ghs_", "ghr_", "akia", "eyj")
+"""Each alternative of `_KNOWN_FORM` begins with one of them."""
 _FLAG_LINES = LinePattern(_FLAG)
 _ASSIGNMENT_LINES = LinePattern(_ASSIGNMENT)
 _KNOWN_FORM_LINES = LinePattern(_KNOWN_FORM)

@@ -111,6 +111,8 @@ class ReadAhead(DaemonFeature):
     async def _update_model(self, source: WeightSource, model: ModelProgress, should_read: bool) -> None:
         """Measure first: the size of the model determines its part of the budget."""
         loop = asyncio.get_running_loop()
+        if should_read and source.needs_local_disk:
+            should_read = await loop.run_in_executor(_POOL, is_on_local_disk, Path(source.path))
         position = 0
         limit = 0
         while True:
@@ -153,8 +155,6 @@ def is_on_local_disk(model: Path) -> bool:
 
 def run_helper(source: WeightSource, account: Account | None, position: int, limit: int) -> tuple[WeightStatus, int]:
     """Return the status and the next position. Blocks for as long as the model's mount does."""
-    if source.needs_local_disk and not is_on_local_disk(Path(source.path)):
-        return WeightStatus(), position
     if account is not None and account.uid < 0:
         return WeightStatus(error=f"this host has no user {account.name}"), position
     ids = (account.uid, account.gid, *account.groups) if account else ()

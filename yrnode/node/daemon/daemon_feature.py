@@ -76,12 +76,15 @@ class FeatureSet:
     def __init__(self, catch: Catch) -> None:
         self._catch = catch
         self._features: list[DaemonFeature] = []
+        self._start_errors: dict[str, Exception] = {}
         self.routes: dict[str, Route] = {}
 
     def start(self, kinds: Iterable[type[DaemonFeature]], context: FeatureContext) -> None:
         for kind in kinds:
-            with self._catch(kind.name):
+            try:
                 self.add(kind(context))
+            except Exception as e:
+                self._start_errors[kind.name] = e
 
     def add(self, feature: DaemonFeature) -> None:
         self._features.append(feature)
@@ -89,6 +92,10 @@ class FeatureSet:
             self.routes[name] = replace(route, handler=partial(route.handler, feature))
 
     def observe(self, overview: Overview, snapshot: Snapshot) -> None:
+        # A feature that could not start stays off, so each reconcile reports its error.
+        for name, error in self._start_errors.items():
+            with self._catch(name):
+                raise RuntimeError(f"it could not start: {error!r}") from error
         for feature in self._features:
             with self._catch(feature.name):
                 feature.observe(overview, snapshot)
