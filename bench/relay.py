@@ -29,6 +29,7 @@ PEER = "vllm-router"
 ROUNDS = 7
 STREAMS = 1000
 STREAMS_PER_BATCH = 50
+PEER_REPEATS = 4
 FIRST_STEPS = 10
 """The steps that are not measured, because the first events of a stream do not take the relay's fast path."""
 MEASURED_S = 2
@@ -126,6 +127,16 @@ def create_loads() -> dict[str, Load]:
     }
 
 
+async def measure_round(proxy: str, measure: Callable[[], Awaitable[Figures]]) -> Figures:
+    """Measure one round. That of vllm-router is repeated if one of its requests does not reach the rank."""
+    for _ in range(PEER_REPEATS if proxy.startswith(PEER) else 0):
+        try:
+            return await measure()
+        except AssertionError as e:
+            print(f"{proxy} has stalled, so its round is repeated: {e}", flush=True)
+    return await measure()
+
+
 async def run_rounds(load: Load, args: argparse.Namespace) -> dict[str, list[Figures]]:
     """Return each proxy's figures in each round. The proxies are new, so that no other load affects their memory."""
     async with run_mock_rank() as rank, contextlib.AsyncExitStack() as running:
@@ -143,7 +154,7 @@ async def run_rounds(load: Load, args: argparse.Namespace) -> dict[str, list[Fig
         rounds: dict[str, list[Figures]] = {name: [] for name in proxies}
         for number in range(args.rounds):
             for name in reversed(proxies) if number % 2 else proxies:
-                rounds[name].append(await load.measure(rank, proxies[name]))
+                rounds[name].append(await measure_round(name, partial(load.measure, rank, proxies[name])))
                 gc.collect()
     return rounds
 
