@@ -15,8 +15,8 @@ from yrnode.cli.daemon import load_features
 from yrnode.interface.control import ImpactJson
 from yrnode.interface.incidents import IncidentFactsJson
 from yrnode.interface.outputs import COMMAND_OUTPUTS
-from yrnode.interface.route import Route
 from yrnode.interface.schemas import REFERENCE, build_schemas
+from yrnode.model.http_route import Route
 
 Schema = dict[str, Any]
 _OF_FEATURES = [item for kind in load_features() for item in kind.routes.items()]

@@ -18,9 +18,9 @@ from yrnode.api.request_types import CONTROL_VERBS, ControlRequest, DrainedResta
 from yrnode.api.routes import NODE, READ_METHODS, READ_ROUTES, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.config.limits import MAX_BYTES
-from yrnode.interface.route import Route
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.http_route import Route
 from yrnode.model.identity import Requester
 from yrnode.model.json_text import parse_json
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest

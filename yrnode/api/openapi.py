@@ -12,8 +12,8 @@ from typing import Any
 from yrnode import __version__, interface
 from yrnode.api.request_types import STREAM
 from yrnode.interface import status
-from yrnode.interface.route import Route
 from yrnode.interface.schemas import build_schemas
+from yrnode.model.http_route import Route
 
 JSON = "application/json"
 ERRORS = {

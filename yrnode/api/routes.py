@@ -28,9 +28,9 @@ from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.interface.doc import Doc
-from yrnode.interface.route import MAX_BODY_BYTES, Route
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import Event
+from yrnode.model.http_route import MAX_BODY_BYTES, Route
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason

@@ -15,7 +15,7 @@ from yrnode.features.availability.history_store import HistoryStore
 from yrnode.features.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.features.availability.response import DEFAULT_WINDOW_S, build_availability
 from yrnode.interface.doc import Doc
-from yrnode.interface.route import Route
+from yrnode.model.http_route import Route
 from yrnode.model.layout import RELAY
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background

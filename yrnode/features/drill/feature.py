@@ -11,7 +11,7 @@ from aiohttp import web
 from yrnode.api.request_types import DRILLS, ControlRequest
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.features.drill.fault_injector import DAEMON_KILL, FaultInjector
-from yrnode.interface.route import Route
+from yrnode.model.http_route import Route
 from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureContext
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from aiohttp import web
 from yrnode.features.notifications.message_text import write_notification_text
 from yrnode.features.notifications.notifier import Notifier
 from yrnode.interface.doc import Doc
-from yrnode.interface.route import Route
 from yrnode.model.cause import Reason
+from yrnode.model.http_route import Route
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureContext
 from yrnode.telemetry.gauges import MetricFamilies

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, ClassVar
 from prometheus_client.core import Metric
 
 from yrnode.explain.incidents.overview import Overview
-from yrnode.interface.route import Route
 from yrnode.model.action import Catch
+from yrnode.model.http_route import Route
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.revisions.library import RevisionLibrary

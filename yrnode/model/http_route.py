@@ -9,7 +9,7 @@ MAX_BODY_BYTES = 64 * 1024
 
 @dataclass(frozen=True)
 class Route:
-    """The types of answers are texts such as "status.StatusJson", so that the daemon need not import those."""
+    """The types of answers are texts such as "status.StatusJson", so that the daemon need not import `interface/`."""
 
     summary: str
     handler: Callable[..., Awaitable[Any]]
