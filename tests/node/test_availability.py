@@ -137,7 +137,14 @@ def test_every_node_reports_the_outages_of_the_client(site: Machines) -> None:
     until = time.time()
 
     def read_equal_reports() -> dict[str, Any] | None:
-        first, *others = (read_report(site, node, until) for node in NODES)
+        reports = {node: read_report(site, node, until) for node in NODES}
+        # Without certificates, only the relay's own node has its counters. They are no part of the history.
+        assert {node: list(each.pop("relays")) for node, each in reports.items()} == {
+            "n0": [],
+            "n1": ["n1"],
+            "n2": [],
+        }
+        first, *others = reports.values()
         return first if time.time() > until + 1 and all(other == first for other in others) else None
 
     report = site.wait("the same report on all nodes", read_equal_reports)

@@ -103,8 +103,8 @@ def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str
 
 
 def list_missing_keys(host: Host) -> list[KeyProblem]:
-    """List the API keys that are empty or lost. The call blocks."""
-    return [problem for problem in find_key_problems(host) if problem.may_return]
+    """List the API keys that are empty, lost or only the name of a variable. The call blocks."""
+    return [problem for problem in find_key_problems(host) if problem.is_missing]
 
 
 def run_start_checks(context: PreflightContext) -> list[Finding]:

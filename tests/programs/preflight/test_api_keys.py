@@ -8,6 +8,10 @@ import pytest
 from tests.programs.conftest import CALLER, by_name
 from yrnode.config.load import load_cluster
 from yrnode.explain.status.node_differences import find_odd_nodes
+from yrnode.model.redaction import Redactor
+from yrnode.model.revision import Revision
+from yrnode.node.revisions.rank_keys import load_with_keys
+from yrnode.node.revisions.rendering import Renderer
 from yrnode.process import instance_token
 from yrnode.process.lock import lock_node
 from yrnode.programs import saved_keys, specs
@@ -238,3 +242,26 @@ def test_a_generated_key_does_not_hide_an_empty_one(load, script):
     host = specs.create_host(load(script=script).cluster.with_generated_key("generated"), "n0", CALLER)
     assert get_key(host) == "generated"
     assert ("is empty, because env_from" in describe(host)) == (VARIABLE in script)
+
+
+@pytest.mark.parametrize(
+    ("group", "keys"),
+    [
+        ({"env": {VARIABLE: "secret"}}, {"a": ("secret",)}),
+        ({"env": {VARIABLE: "$MY_KEY"}}, {}),
+        ({"args": {"api-key": ["secret", "${MY_KEY}"]}}, {}),
+        ({"env": {VARIABLE: "sk-${MY_KEY}"}}, {}),
+    ],
+)
+def test_the_relay_gets_no_key_from_a_revision_with_one_that_clients_could_guess(load, tmp_path, group, keys):
+    """The relay accepts the keys of the current revision before any rollout, even if the nodes reject it."""
+    load(group, router=RELAY)
+    file = tmp_path / "cluster.yaml"
+    renderer = Renderer(str(file), "n0", tmp_path / "state", CALLER)
+    loaded = load_with_keys(renderer, Revision(2, file.read_text(), "root", 0.0), load_cluster(file))
+    assert renderer.render_revision(loaded, loaded).api_keys == keys
+
+
+def test_the_advice_for_the_name_of_a_variable_survives_redaction(load):
+    (problem,) = find_key_problems(load({"env": {VARIABLE: "$MY_KEY"}}))
+    assert "${NAME}" in Redactor()(problem.advice)

@@ -29,13 +29,14 @@ _NAME_OF_VARIABLE = re.compile(r"\$[A-Z][A-Z0-9_]+|\$\{\w+\}")
 
 @dataclass(frozen=True)
 class KeyProblem:
-    """Why a rollout target must not start. `may_return`: the scripts may give the key when they run again."""
+    """Why a rollout target must not start."""
 
     target: str
     message: str
     advice: str
     name: str = NAME
-    may_return: bool = False
+    is_missing: bool = False
+    """The intended key is absent, so no relay may accept what stands in its place."""
 
 
 def check_api_keys(context: PreflightContext) -> list[Finding]:
@@ -93,7 +94,8 @@ def _find_problem(host: Host, target: str, server: Server) -> KeyProblem | None:
     to_open = f"to serve without a key, set unset: [{API_KEY_VARIABLE}] in groups.{name}"
     if any(map(_NAME_OF_VARIABLE.fullmatch, keys)):
         message = f"the key of {name} is the name of a variable, because no shell replaces it in the cluster file"
-        return KeyProblem(target, message, f'set {API_KEY_VARIABLE}: "${{NAME}}" in env instead of {API_KEY_FLAG}')
+        advice = f"write it with braces, as ${{NAME}}, and only in {API_KEY_VARIABLE} of env"
+        return KeyProblem(target, message, advice, is_missing=True)
     if find_key_flag(args) is not None:
         if any(map(str.strip, keys)):
             return None
@@ -102,7 +104,7 @@ def _find_problem(host: Host, target: str, server: Server) -> KeyProblem | None:
         return None
     if lost := _list_lost_variables(host, group, server):
         message = f"{lost[0]} has lost its value since an earlier start, so {name} keeps the key that it had"
-        return KeyProblem(target, message, f"set it again and restart yrnode; {to_open}", may_return=True)
+        return KeyProblem(target, message, f"set it again and restart yrnode; {to_open}", is_missing=True)
     if not keys and host.key_origin.ignores_daemon_key:
         message = f"{name} does not get the {API_KEY_VARIABLE} of yrnode's own environment, because the node has run "
         advice = "export it in a new script of env_from once all clients send it, or restart yrnode without it"
@@ -110,7 +112,7 @@ def _find_problem(host: Host, target: str, server: Server) -> KeyProblem | None:
     if cause := _explain_empty_key(host, group, server):
         state = "empty" if keys in ((), (host.cluster.generated_key,)) else "incomplete"
         message = f"{API_KEY_VARIABLE} of {name} is {state}, because {cause}"
-        return KeyProblem(target, message, f"correct that; {to_open}", may_return=True)
+        return KeyProblem(target, message, f"correct that; {to_open}", is_missing=True)
     if not keys and target == name and (keyed := _find_group_with_key(host)):
         message = f"{name} has no API key, although {keyed} has one, so every host could use its ranks"
         return KeyProblem(target, message, f"give it {API_KEY_FLAG} or {API_KEY_VARIABLE}; {to_open}", OPEN_MODELS)
