@@ -49,6 +49,7 @@ from yrnode.node.revisions.security import lacks_default_certificates
 from yrnode.node.revisions.served_files import find_served_cluster, has_served
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.node.revisions.validation import FILE_PERIOD_S
+from yrnode.process.heap import share_one_heap
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import lock_node
 from yrnode.process.paths import make_passable
@@ -91,6 +92,7 @@ def run_daemon(
     `unit`: the systemd unit of this process, if any. `early_signals`: SIGTERMs that have arrived already. UsageError
     before anything has started.
     """
+    share_one_heap()
     systemd_library.LIBRARY.load()
     features = load_features()
     local = _require_certificates(find_local_config(args.config, args.node, _wait_for_mount))
