@@ -36,7 +36,7 @@ STALL_S = 30.0
 """An attempt of a stream may have stalled if it has had no event in this time."""
 
 
-@dataclass(slots=True)
+@dataclass
 class AttemptRecord:
     """One attempt of a request. Its times are seconds."""
 
@@ -77,7 +77,7 @@ class AttemptRecord:
         return self.prefill.split("/")[1] if self.prefill else ""
 
 
-@dataclass(slots=True)
+@dataclass
 class RequestRecord:
     """One request as its client has seen it. Its times are seconds since the arrival."""
 
