@@ -72,4 +72,8 @@ def test_a_stored_revision_of_each_reading_renders_as_in_the_last_release(tmp_pa
     assert [found["error"] for found in old if "error" in found] == []
     assert len({str(found["commands"]) for found in old[:3]}) == len(STORED_READINGS)
     for revision, expected, found in zip(revisions, old, new, strict=True):
+        if "read_ahead" not in revision["text"]:
+            # Delete in 0.8.0: this default of 0.6.0 has changed, and no command depends on it.
+            assert expected["values"]["restarts"]["read_ahead"] is True
+            expected["values"]["restarts"]["read_ahead"] = None
         assert found == expected, revision
