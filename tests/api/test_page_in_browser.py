@@ -218,7 +218,9 @@ async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, 
     now = time.time()
     records = []
     for step in range(100):
-        stream = create_stream(time=now - 30 * (100 - step), ttft_s=2 + step % 7, duration_s=2.5 + step % 7)
+        # A request counts at its end, so the ends are one step apart, whatever the time of day.
+        duration_s = 2.5 + step % 7
+        stream = create_stream(time=now - 30 * (100 - step) - duration_s, ttft_s=2 + step % 7, duration_s=duration_s)
         records += [stream] * (0 if 40 < step < 60 else 9)
     hostile = f"{HOSTILE}\r\n\x1b[2J\u202e\ud800"
     ends = [
