@@ -146,12 +146,17 @@ lint: $(VENV)/.dev
 	$(VENV)/bin/mypy packaging/tools/*.py
 	MYPYPATH=packaging/tools $(VENV)/bin/mypy --explicit-package-bases docs/*.py docs/site/*.py
 
-# What the commands of the README and the quick start install. Their tests have no network.
+DOWNLOAD_LOCKED = $(PY) -m pip download -q --disable-pip-version-check --require-hashes -d $(@D)
 # For this machine, pip may choose wheels that need a later glibc than `yrnode deploy` accepts.
-$(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
-	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
-	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $(<D)/base.txt -d $(@D) \
-		--only-binary :all: --platform manylinux2014_$$(uname -m) --platform manylinux_2_28_$$(uname -m)
+FOR_HOSTS = --only-binary :all: --platform manylinux2014_$$(uname -m) --platform manylinux_2_28_$$(uname -m)
+LAST_RELEASE = $$($(PY) -c 'from tests.support.releases import LAST_RELEASE; print(LAST_RELEASE)')
+
+# What the commands of the README and the quick start install. Their tests have no network.
+# In the tests of upgrades, the last release deploys the wheels of its own lock.
+$(VENV)/wheels/.done: packaging/requirements/local.txt tests/support/releases.py | $(VENV)/.dev
+	$(DOWNLOAD_LOCKED) -r $<
+	$(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r $(<D)/base.txt
+	git show $(LAST_RELEASE):$(<D)/base.txt | $(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r /dev/stdin
 	@touch $@
 
 $(VENV)/router-wheels/.done: | $(VENV)/.dev
