@@ -11,6 +11,7 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.programs.checks.cached_ranks import CachedRanks
+from tests.support.idle_time import count_only_idle_time
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.loop_monitor import LoopMonitor
 from yrnode.programs.vllm.checks.rank_check import RankContext
@@ -20,6 +21,13 @@ RANK = CheckSubject("rank/serve/0", "i1", 1)
 COMPLETION = {"choices": [{"text": "", "finish_reason": "length"}], "usage": {"completion_tokens": 1}}
 
 Serve = Callable[..., Awaitable[str]]
+
+
+@pytest_asyncio.fixture
+async def serve(serve: Serve, monkeypatch) -> Serve:
+    """These tests shorten the timeouts, also of requests that must be answered."""
+    count_only_idle_time(monkeypatch)
+    return serve
 
 
 @pytest_asyncio.fixture
