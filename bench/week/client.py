@@ -42,7 +42,13 @@ class Client:
     """Sends from `host` while its `with` block runs, and then waits for the unfinished requests."""
 
     def __init__(
-        self, host: Namespace, url: str, model: str, waits: bool = False, max_duration_s: float = MAX_DURATION_S
+        self,
+        host: Namespace,
+        url: str,
+        model: str,
+        waits: bool = False,
+        max_duration_s: float = MAX_DURATION_S,
+        headers: dict[str, str] | None = None,
     ) -> None:
         self._waits = waits
         self._max_duration_s = max_duration_s
@@ -50,6 +56,7 @@ class Client:
         self._host = host
         self._url = f"{url}/v1/completions"
         self._model = model
+        self._headers = headers
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
@@ -68,7 +75,7 @@ class Client:
     async def _send_requests(self) -> None:
         connector = _PortRecorder(limit=0, force_close=not self._waits)
         timeout = aiohttp.ClientTimeout(WAITING_TIMEOUT_S if self._waits else TIMEOUT_S)
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as http:
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self._headers) as http:
             began = time.monotonic()
             tasks: list[asyncio.Task[None]] = []
             while not self._done.is_set() and time.monotonic() - began < self._max_duration_s:

@@ -1,20 +1,30 @@
 """`deploy` upgrades running hosts from the previous release, and finishes an upgrade that was interrupted."""
 
+import json
+import re
+import urllib.error
+import urllib.request
+
 import pytest
 
 from bench.week.client import Client
 from bench.week.record import Outcome
 from tests.support import netns
-from tests.support.cluster_file import REMOVED
+from tests.support.cluster_file import REMOVED, STORE
 from tests.support.etcd import ETCD
 from tests.support.images import IMAGE, LIMITS, add_podman, list_containers, needs_podman
+from tests.support.node import open_url
 from tests.support.releases import FORMAT_2, VERSION_0_6_0, build_release
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode import __version__
 from yrnode.deploy.hosts.supported_versions import PREVIOUS_RELEASE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+KEY = "the-key-of-the-clients"
+KEY_SCRIPT = "/etc/yrnode/key.sh"
+PROMPT_WORDS = 2000
+"""Far more than the checks of a rank send."""
 
 
 def deploy_previous_release(site, *words):
@@ -34,24 +44,57 @@ def read_generations(host):
     return {name: group["generation"] for name, group in host.fetch_status()["cluster_groups"].items()}
 
 
+def open_port(site, url, body=None, headers=None):
+    request = urllib.request.Request(url, body and json.dumps(body).encode(), headers or site.headers)
+    with site.desk.entered(), open_url(request, timeout=scale(60)) as response:
+        return response.read().decode()
+
+
+def count_external_hits(site, index, word):
+    """Send a long prompt of this word to a host's rank, and return how many tokens it has loaded for it."""
+    base = f"http://{netns.address(index)}:6600"
+
+    def read_counter():
+        page = open_port(site, f"{base}/metrics")
+        return float(re.search(r"(?m)^vllm:external_prefix_cache_hits_total\S* (.*)", page)[1])
+
+    before = read_counter()
+    prompt = " ".join(f"{word}{number}" for number in range(PROMPT_WORDS))
+    open_port(site, f"{base}/v1/completions", {"model": MODEL, "prompt": prompt, "max_tokens": 1})
+    return read_counter() - before
+
+
+def assert_key_is_required(site):
+    body = {"model": MODEL, "prompt": "hello"}
+    with pytest.raises(urllib.error.HTTPError, match="401"):
+        open_port(site, f"http://{ADDRESS}:8000/v1/completions", body, {"Content-Type": "application/json"})
+
+
 @needs_podman
 def test_three_containers_are_upgraded_under_traffic_while_a_rank_is_killed(site):
     hosts = [add_podman(site.add_host()) for _ in range(3)]
+    script = f"export VLLM_API_KEY={KEY}\n"
+    (site.dir / "cluster.key.sh").write_text(script)
+    for host in hosts:
+        host.write(KEY_SCRIPT, script)
     # Streams then overlap, so the killed rank has some.
-    slow = {"model": MODEL, "args": {"fake-token-time": 0.03}}
+    slow = {"model": MODEL, "kv_connector": STORE, "args": {"fake-token-time": 0.03}}
     groups = {
         "mixed": {"ranks": {"npu1": 1, "npu2": 1}, **slow},
         "other": {"ranks": {"npu3": 1}, **slow},
     }
     deploy = {"image": IMAGE, "container_options": list(LIMITS)}
     site.write_file({"groups": groups, "router.groups": list(groups), "deploy": deploy})
+    site.change({"datasystem": {"shared_memory": "256MB"}, "env_from": [KEY_SCRIPT]})
     deploy_previous_release(site)
+    assert count_external_hits(site, 2, "old") < PROMPT_WORDS / 2
     before = list_other_pids(hosts, "mixed")
     assert all(pid for pids in before for pid in pids.values())
+    assert all(pids.keys() >= {"etcd", "worker", "router"} for pids in before)
     generations = read_generations(hosts[0])
     ranks = [host.pids()[f"rank/mixed/{number}"] for number, host in enumerate(hosts[:2])]
 
-    with Client(site.desk, f"http://{ADDRESS}:8000", MODEL, waits=True) as client:
+    with Client(site.desk, f"http://{ADDRESS}:8000", MODEL, waits=True, headers=site.headers) as client:
         site.deploy(kill_at="npu1: upgraded")
         assert list_versions(hosts) == [__version__, PREVIOUS_RELEASE, PREVIOUS_RELEASE]
         assert hosts[0].pids()["rank/mixed/0"] == ranks[0]
@@ -67,7 +110,13 @@ def test_three_containers_are_upgraded_under_traffic_while_a_rank_is_killed(site
         restarted = [host.pids() for host in hosts]
         assert restarted[0]["rank/mixed/0"] != ranks[0]
         assert restarted[1]["rank/mixed/1"] != ranks[1]
+        # Each release has started one of these ranks, and neither has the prompt in its own cache.
+        assert min(count_external_hits(site, index, "old") for index in (0, 1)) > 0.9 * PROMPT_WORDS
+        assert_key_is_required(site)
         assert site.complete(site.deploy()) == 4
+        assert_key_is_required(site)
+        assert count_external_hits(site, 0, "new") < PROMPT_WORDS / 2
+        assert min(count_external_hits(site, index, "new") for index in (1, 2)) > 0.9 * PROMPT_WORDS
 
     print(f"{len(client.requests)} requests")
     assert {(request.outcome, request.error) for request in client.requests} == {(Outcome.ANSWERED, "")}
