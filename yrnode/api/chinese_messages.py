@@ -72,7 +72,7 @@ _NODES = {
     "has not reported for generation {number}": "尚未上报第 {0} 代的状态",
     "{name} has not reported for generation {number}": "{0} 尚未上报第 {1} 代的状态",
     "yrnode does not report there": "该节点的 yrnode 未上报状态",
-    "other nodes are reached only with the certificates of etcd.tls": "配置 etcd.tls 证书后才能访问其他节点",
+    "other nodes are reached only with certificates": "有证书才能访问其他节点",
 }
 
 _ROUTING = {

@@ -58,7 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = (
         "The component may run on any node. If several other nodes have it, or for the worker of another node, add "
-        "--node NAME. Other nodes are reached only with the certificates of etcd.tls."
+        "--node NAME. Other nodes are reached only with certificates."
     )
 
 

@@ -63,8 +63,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--query", type=_parse_query, metavar="JSON", help=query)
     parser.epilog = (
         "Without an ID, it lists the oldest open requests, the failed ones, the slowest ones, the clients that have "
-        "used the most time, and the tokens of each API key. Other nodes are reached only with the certificates of "
-        "etcd.tls."
+        "used the most time, and the tokens of each API key. Other nodes are reached only with certificates."
     )
 
 

@@ -27,7 +27,7 @@ from yrnode.store.credentials import Credentials, ReloadingContext
 from yrnode.store.http_responses import MAX_PAGE_BYTES, read_at_most
 from yrnode.util.timing import run_with_timeout
 
-NO_CERTIFICATES = "other nodes are reached only with the certificates of etcd.tls"
+NO_CERTIFICATES = "other nodes are reached only with certificates"
 NOT_REPORTING = "yrnode does not report there"
 TIMEOUT_S = 1.5
 """The timeout for all nodes together, because `yrnode status` waits for them."""

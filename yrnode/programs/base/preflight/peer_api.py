@@ -41,7 +41,7 @@ def evaluate_peer_api(cluster: Cluster, node: str) -> list[Finding]:
     except (OSError, ValueError):
         return []
     if can_serve:
-        return [Finding.ok(NAME, f"{address}:{port}, with the certificates of etcd.tls")]
+        return [Finding.ok(NAME, f"{address}:{port}, with the node's certificate")]
     needed = f"a certificate with IP:{address} in subjectAltName, and the uses serverAuth and clientAuth"
     advice = "with the CA of `yrnode certs`: run that again, and copy the files as it prints" if tls.directory else ""
     return [Finding.warning(NAME, f"{tls.cert} is not valid for a server on this node, so {EFFECT}", needed, advice)]
