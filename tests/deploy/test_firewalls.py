@@ -128,7 +128,8 @@ def test_the_vrrp_packet_has_no_valid_id(spaces, agents):
 
 
 def test_a_host_without_raw_sockets_has_no_closed_ports(agents):
-    agents["n1"].call(packets.finish_capture)
+    # Python 3.15 imports some modules only on their first use, and the other user may be unable to read them.
+    probe(agents)
     agents["n1"].call(agent.load, "os.setuid(65534)")
     results, failures = probe(agents)
     assert failures == {"n1": "cannot use a raw socket: Operation not permitted"}
