@@ -147,4 +147,4 @@ def test_no_node_is_ready_without_the_node_of_the_router(lab: ObservedMachines) 
     with lab.hold_starts("vllm"):
         lab.power_on("n0")
         lab.expect("not-serving", Incident("node-lost", "n0", "prefill, router on n0", "recovered on n0"))
-    lab.expect_recovery("n0 router", "n0 rank/prefill/0")
+    lab.expect_recovery("n0 router", "n0 relay", "n0 rank/prefill/0")
