@@ -362,6 +362,14 @@ def test_a_router_that_waits_for_its_ranks_does_not_count_as_starting() -> None:
     assert list_target_statuses(node.create_snapshot())[-1].progress is RolloutProgress.WAITING
 
 
+@pytest.mark.parametrize("place", ["a", "b"])
+def test_an_added_router_does_not_count_as_stopped_once_its_rollout_has_begun(place) -> None:
+    node = TwoRevisions({"router": {"node": place, "groups": ["blue", "green"]}}, both={"router": None})
+    assert list_target_statuses(node.create_snapshot())[-1].progress is RolloutProgress.STOPPED
+    node.state.set_rollout("router", RolloutState(node.new, 1))
+    assert list_target_statuses(node.create_snapshot())[-1].progress is RolloutProgress.WAITING
+
+
 def test_a_start_with_the_model_of_the_serving_groups_keeps_the_cache() -> None:
     node = TwoRevisions({"groups.blue.model": "other/m", "groups.green.model": "other/m"})
     apply_request(node.state, "stop", "blue", OPERATOR)

@@ -188,9 +188,12 @@ def _list_components(
     if own is not None:
         reported[facts.node_name] = own
     if not reported and not target.is_node_by_node and name in revisions.rollouts:
-        should_run = bool(facts.names.component_nodes.get(name))
+        rollout = revisions.rollouts[name]
+        # The names follow the rollout only in the next reconcile, so they lack a target that it has just added.
+        rendered = revisions.rendered.get(rollout.revision)
+        should_run = bool(facts.names.component_nodes.get(name) or (rendered and rendered.list_nodes(name)))
         if should_run or current_nodes:
-            reported[""] = ComponentRollout(revisions.rollouts[name], ComponentState.STOPPED, should_run)
+            reported[""] = ComponentRollout(rollout, ComponentState.STOPPED, should_run)
     if target.needs_quorum and facts.cluster_synced:
         # A new member reports only after it has read the revision.
         for node in [node for node in current_nodes if node in facts.cluster.nodes and node not in reported]:
