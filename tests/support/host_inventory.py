@@ -2,6 +2,8 @@
 
 import os
 
+from tests.support.pages import ROOT
+
 _SCRIPT = """
 deep="/etc /usr/lib/yrnode /usr/lib/systemd/system /var/lib/yrnode* /var/log /run/yrnode /srv /models /tmp /dev/shm"
 find $deep -name __pycache__ -prune -o -printf '%p %M %u %l\\n'
@@ -14,7 +16,8 @@ ps -eo comm= | grep -E 'yrnode|etcd|python|vllm|keepalived' | sed 's/^/process /
 [ ! -e /etc/containers/storage.conf ] || { podman ps --all --format 'container {{.Names}}'; podman images --all -q; }
 """
 _LEFT_BY_USERADD = ("passwd-", "shadow-", "group-", "gshadow-", "subuid-", "subgid-", ".pwd.lock")
-_IGNORED = (*(f"/etc/{name}" for name in _LEFT_BY_USERADD), "/etc/cni", "/dev/shm/libpod_lock")
+_IGNORED = (*(f"/etc/{name}" for name in _LEFT_BY_USERADD), "/etc/cni", "/dev/shm/libpod_lock", f"{ROOT}/")
+"""A checkout may be in /tmp or /srv, and other tests write their caches there."""
 
 
 def take_inventory(host):
