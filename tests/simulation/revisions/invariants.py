@@ -49,13 +49,14 @@ class Ledger:
 
     `applied`: stored in etcd, and not reported as rejected. By group: `running`, the revision of its newest process.
     `returns`: groups with the revisions that they have returned from. `blocks`: the models and formats that ranks may
-    have stored since `cache_generation` began.
+    have stored since `cache_generation` began. `keepers`: by group, the nodes that had its record once it served.
     """
 
     applied: set[Revision] = field(default_factory=set)
     permissions: dict[str, list[Permission]] = field(default_factory=lambda: defaultdict(list))
     running: dict[str, str] = field(default_factory=dict)
     returns: set[tuple[str, str]] = field(default_factory=set)
+    keepers: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     lost_disk: str = ""
     is_etcd_restored: bool = False
     blocks: set[tuple[int, int]] = field(default_factory=set)
@@ -127,7 +128,10 @@ def _check_change(cluster: RevisionCluster, group: str, record: GroupRecord) -> 
             permission.forward = False
             return
     former_nodes = cluster.get_file(ledger.running[group]).groups[group].nodes
-    if former_nodes == (ledger.lost_disk,) and cluster.etcd.data_count > 1 and not state.good:
+    replaced = {step.old for step in cluster.etcd.state.replacements.history}
+    keepers = ledger.keepers[group]
+    has_lost_disks = former_nodes == (ledger.lost_disk,) or (keepers and keepers <= replaced)
+    if has_lost_disks and cluster.etcd.data_count > 1 and not state.good:
         # Both copies of the record are lost, so the group begins as a new one.
         return
     if (group, state.revision) in ledger.returns:
@@ -141,6 +145,12 @@ def check_installed(cluster: RevisionCluster, node: RevisionNode) -> None:
         view = node.state.components.get(name)
         if process.state != "exited" and (view is None or view.spec.argv != (process.revision,)):
             cluster.fail(f"I: {name} on {node.name} runs {process.revision}, but has {view and view.spec.argv}")
+
+
+def record_keeper(cluster: RevisionCluster, node: RevisionNode) -> None:
+    for name, group in node.state.groups.items():
+        if group.record.rollout.good:
+            cluster.ledger.keepers[name].add(node.name)
 
 
 def check_stop(cluster: RevisionCluster, node: RevisionNode, action: Action) -> None:
@@ -225,7 +235,9 @@ def _cannot_return(cluster: RevisionCluster, group: str, record: GroupRecord) ->
     own = good.groups[group]
     for name in state.records.keys() - {group, CACHE} if group != CACHE else ():
         rollout, request = state.records[name].record.rollout, state.operator_requests.get(name)
-        file = cluster.get_file(rollout.good or rollout.revision)
+        # A group that another rollout has changed keeps its revision.
+        returns_too = rollout.good and rollout.revision == record.rollout.revision
+        file = cluster.get_file(rollout.good if returns_too else rollout.revision)
         other = file.groups[name]
         shares_device = own.device == other.device and not set(own.nodes).isdisjoint(other.nodes)
         shares_keys = file.has_cache and file.model == good.model

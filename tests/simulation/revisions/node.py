@@ -93,6 +93,7 @@ class RevisionNode(SimulatedNode):
     def _prepare_decision(self) -> Snapshot:
         installation.follow_revisions(self.state, self.cluster.now)
         invariants.check_installed(self.cluster, self)
+        invariants.record_keeper(self.cluster, self)
         self._save_revisions()
         self._continue_drains()
         snapshot = super()._prepare_decision()

@@ -53,6 +53,7 @@ RARE_SEEDS = {
     215: "a replaced node records which blocks its group has left",
     429: "an unchanged group waits at its start for one that has other blocks by now",
     475: "a node that has left a group does not count as replaced when etcd is restored",
+    593: "a group cannot roll back to devices that an earlier rollout has given to another",
     760: "a new format waits for a group whose restart etcd has lost",
     1220: "a restored etcd has the record of a removed group",
 }

@@ -39,5 +39,9 @@ def test_every_mutant_is_detected(mutant: Mutant) -> None:
     check_mutant(mutant, range(25))
 
 
+def test_a_group_begins_anew_if_etcd_is_emptied_before_its_spare_has_the_record() -> None:
+    run_seeds([33])
+
+
 def test_replay() -> None:
     run_seeds([int(os.environ.get("YRNODE_SIM_SEED", "0"))], lines=10_000)
