@@ -1,7 +1,6 @@
 """The README's two commands, on two hosts whose containers have the real vllm-ascend, but no datasystem."""
 
 import json
-import re
 import shlex
 import shutil
 import sysconfig
@@ -16,6 +15,7 @@ from tests.support.etcd import ETCD, find_executable
 from tests.support.images import LIMITS, add_podman, build_image, needs_podman
 from tests.support.node import open_url
 from tests.support.ssh_site import ADDRESS, VENV, SshSite
+from tests.support.vllm import read_external_hits
 from tests.support.waiting import scale, wait_until
 
 pytestmark = [
@@ -66,18 +66,18 @@ def request_json(site, path, body=None, base=f"http://{ADDRESS}:8000"):
         return json.load(answer)
 
 
-def read_external_hits(site, base):
-    with site.desk.entered(), open_url(f"{base}/metrics", timeout=scale(60)) as page:
-        return float(re.search(r"(?m)^vllm:external_prefix_cache_hits_total\{.*\} (\S+)", page.read().decode())[1])
+def count_hits(site, base):
+    with site.desk.entered():
+        return read_external_hits(base)
 
 
 def shares_blocks(site, writer, reader, blocks=6):
     """Send a new prompt to both replicas. With a wrong block, the lab responds with X."""
     prompt = {"model": MODEL_NAME, "prompt": create_text(blocks + 0.5), "max_tokens": 4, "temperature": 0}
-    before = read_external_hits(site, reader)
+    before = count_hits(site, reader)
     for base in (writer, reader):
         assert request_json(site, "completions", prompt, base)["choices"][0]["text"] == "aaaa"
-    hits = read_external_hits(site, reader) - before
+    hits = count_hits(site, reader) - before
     print(f"{reader} has loaded {hits:.0f} tokens of {writer}")
     return hits >= blocks * BLOCK_TOKENS
 

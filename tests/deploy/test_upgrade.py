@@ -1,7 +1,6 @@
 """`deploy` upgrades running hosts from the previous release, and finishes an upgrade that was interrupted."""
 
 import json
-import re
 import urllib.error
 import urllib.request
 
@@ -16,6 +15,7 @@ from tests.support.images import IMAGE, LIMITS, add_podman, list_containers, nee
 from tests.support.node import open_url
 from tests.support.releases import FORMAT_2, VERSION_0_6_0, build_release
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
+from tests.support.vllm import read_external_hits
 from tests.support.waiting import scale, wait_until
 from yrnode import __version__
 from yrnode.deploy.hosts.supported_versions import PREVIOUS_RELEASE
@@ -44,30 +44,24 @@ def read_generations(host):
     return {name: group["generation"] for name, group in host.fetch_status()["cluster_groups"].items()}
 
 
-def open_port(site, url, body=None, headers=None):
-    request = urllib.request.Request(url, body and json.dumps(body).encode(), headers or site.headers)
-    with site.desk.entered(), open_url(request, timeout=scale(60)) as response:
-        return response.read().decode()
+def send_prompt(base, prompt, headers):
+    body = json.dumps({"model": MODEL, "prompt": prompt, "max_tokens": 1}).encode()
+    with open_url(urllib.request.Request(f"{base}/v1/completions", body, headers), timeout=scale(60)) as response:
+        response.read()
 
 
 def count_external_hits(site, index, word):
     """Send a long prompt of this word to a host's rank, and return how many tokens it has loaded for it."""
     base = f"http://{netns.address(index)}:6600"
-
-    def read_counter():
-        page = open_port(site, f"{base}/metrics")
-        return float(re.search(r"(?m)^vllm:external_prefix_cache_hits_total\S* (.*)", page)[1])
-
-    before = read_counter()
-    prompt = " ".join(f"{word}{number}" for number in range(PROMPT_WORDS))
-    open_port(site, f"{base}/v1/completions", {"model": MODEL, "prompt": prompt, "max_tokens": 1})
-    return read_counter() - before
+    with site.desk.entered():
+        before = read_external_hits(base)
+        send_prompt(base, " ".join(f"{word}{number}" for number in range(PROMPT_WORDS)), site.headers)
+        return read_external_hits(base) - before
 
 
 def assert_key_is_required(site):
-    body = {"model": MODEL, "prompt": "hello"}
-    with pytest.raises(urllib.error.HTTPError, match="401"):
-        open_port(site, f"http://{ADDRESS}:8000/v1/completions", body, {"Content-Type": "application/json"})
+    with site.desk.entered(), pytest.raises(urllib.error.HTTPError, match="401"):
+        send_prompt(f"http://{ADDRESS}:8000", "hello", {"Content-Type": "application/json"})
 
 
 @needs_podman

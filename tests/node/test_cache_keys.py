@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
 import stat
@@ -20,9 +19,10 @@ from tests.support.accounts import opened, system_users
 from tests.support.cache_keys import REJECTED, get_worker, read_key_variables, use_worker, write_isolated_dscli
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import DEFAULT_WORKER_TIMES, RARE_TESTS, cluster_file, node_file
-from tests.support.node import RunningNode, open_url, read_existing, yrnode
+from tests.support.node import RunningNode, read_existing, yrnode
 from tests.support.rank_client import ask, url
 from tests.support.revisions import read_file, run_command
+from tests.support.vllm import read_external_hits
 from tests.support.waiting import scale
 from yrnode.model.cache_keys import SECRET_VARIABLE, CacheKeys
 from yrnode.programs.known_secrets import read_environment
@@ -46,21 +46,15 @@ def list_key_problems(node: RunningNode) -> list[str]:
     return [json.dumps(problem) for problem in node.status().get("problems", ()) if problem["kind"] == "cache-keys"]
 
 
-def count_hits(rank: str) -> float:
-    with open_url(f"{rank}/metrics", timeout=scale(30)) as page:
-        counts = re.findall(r"(?m)^vllm:external_prefix_cache_hits_total.* (\S+)$", page.read().decode())
-    return sum(map(float, counts))
-
-
 def wait_for_hit(waiter: RunningNode, writer: str, reader: str) -> None:
     """Wait until the rank at the second URL loads a prompt that the first one has computed."""
 
     def is_hit() -> bool:
         prompt = " ".join(f"{time.time_ns()}-{i}" for i in range(100))
-        before = count_hits(reader)
+        before = read_external_hits(reader)
         for rank in (writer, reader):
             ask(rank, 60, prompt=prompt)
-        return count_hits(reader) > before
+        return read_external_hits(reader) > before
 
     waiter.wait("a hit", is_hit, 90)
 

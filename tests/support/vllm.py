@@ -84,6 +84,14 @@ def series(text: bytes) -> dict[str, str]:
     return dict(x.rpartition(" ")[::2] for x in lines)
 
 
+def read_external_hits(base: str) -> float:
+    """Return how many tokens a rank has found in the external cache since its start."""
+    found = series(page(base))
+    counts = [float(found[name]) for name in found if name.startswith("vllm:external_prefix_cache_hits_total")]
+    assert counts, f"{base} does not count external hits"
+    return sum(counts)
+
+
 def load(base: str) -> int:
     with open_url(f"{base}/load", timeout=scale(10)) as answer:
         return json.load(answer)["server_load"]

@@ -16,6 +16,7 @@ from tests.support.rank_client import ask, url
 from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY, routed_file
 from tests.support.steady_client import SteadyClient
+from tests.support.vllm import read_external_hits
 from tests.upgrade.upgraded_node import list_lost_events, list_pending, start_old_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
@@ -70,10 +71,7 @@ def kill_rank(node, rank):
 def count_external_hits(node, rank):
     """Send the prompt, and return how many tokens the rank has found in the external cache since its start."""
     ask(url(node, rank), 60, key=KEY, prompt=PROMPT)
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url(node, rank)}/metrics") as page:
-        return float(
-            re.search(r"^vllm:external_prefix_cache_hits_total\S* (.*)", page.read().decode(), re.MULTILINE)[1]
-        )
+    return read_external_hits(url(node, rank))
 
 
 def run_new_commands(node):
