@@ -15,6 +15,7 @@ from tests.support.relay import open_client
 from tests.support.relayed_node import STAGES, relayed
 from tests.support.streams import CHAT, TEXT
 from tests.support.text_client import APIS, TextClient, build_body
+from yrnode.injected.middleware import handoff_terms
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(1200)]
 PROMPT_TOKENS = 200
@@ -181,10 +182,20 @@ async def test_a_preemption(stages, stream):
 
 
 @pytest.mark.parametrize("stages", ["alone"], indirect=True)
-async def test_the_blocks_of_another_prompt_would_change_the_response(stages):
-    other = build_body(TEXT, stages.create_prompt(), 1, kv_transfer_params={"do_remote_decode": True})
-    async with stages.prefill.post(TEXT, other) as response:
-        blocks = (await response.json())["kv_transfer_params"]
+async def test_the_blocks_of_another_prompt_are_refused_and_would_change_the_response(stages):
+    async def compute_other_prompt():
+        other = build_body(TEXT, stages.create_prompt(), 1, kv_transfer_params={"do_remote_decode": True})
+        async with stages.prefill.post(TEXT, other) as response:
+            return (await response.json())["kv_transfer_params"]
+
+    body = build_body(TEXT, stages.create_prompt(), 24)
+    refused = await stages.decode.send(TEXT, {**body, "kv_transfer_params": await compute_other_prompt()})
+    assert refused.error.startswith("500")
+    # The refused blocks have not stayed in decode's prefix cache.
+    await stages.compare(TEXT, body)
+
+    blocks = await compute_other_prompt()
+    del blocks[handoff_terms.KEY]
     body = build_body(TEXT, stages.create_prompt(), 24)
     wrong = await stages.decode.send(TEXT, {**body, "kv_transfer_params": blocks})
     assert wrong.is_complete
