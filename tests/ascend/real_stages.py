@@ -82,7 +82,7 @@ def running_stages(
 def copy_model(lab, directory):
     """Return a model whose weights `replace_weights` may change."""
     model = shutil.copytree(lab.get_model(), directory / "model")
-    _write_weights(model, 1)
+    write_weights(model, 1)
     return model
 
 
@@ -93,12 +93,12 @@ def replace_weights(node, model):
         return node.pids().get(PREFILL) not in (None, before) and node.component(PREFILL)["state"] == "ready"
 
     before = node.pids()[PREFILL]
-    _write_weights(model, 2)
+    write_weights(model, 2)
     node.cli("restart", "prefill", "--yes")
     node.wait("the new prefill rank", has_restarted, 600)
 
 
-def _write_weights(model, version):
+def write_weights(model, version):
     header = b'{"__metadata__": {"version": "%d"}}' % version
     (model / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header)
 

@@ -1,8 +1,8 @@
-"""Prefill restarts with other weights under the same path, while decode behind the relay still has the old ones."""
+"""One role restarts with other weights under the same path, while the other one still has the old ones."""
 
 import pytest
 
-from tests.ascend.real_stages import copy_model, replace_weights, running_stages
+from tests.ascend.real_stages import copy_model, replace_weights, running_stages, write_weights
 from tests.support.block_cluster import create_text
 from tests.support.relay import open_client
 from tests.support.stage_faults import TOKENS, Load, StageFaults
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.one_release, py
 LOAD = Load(clients=1, stream_s=1, expect_text=lambda _: "a" * TOKENS)
 
 
-async def test_no_response_is_wrong_and_the_status_names_the_cause(lab, tmp_path):
+async def test_no_response_is_wrong_and_the_operator_learns_the_cause(lab, tmp_path):
     model = copy_model(lab, tmp_path)
     with running_stages(lab, tmp_path, model=model) as node:
         replace_weights(node, model)
@@ -28,11 +28,23 @@ async def test_no_response_is_wrong_and_the_status_names_the_cause(lab, tmp_path
                 assert reply.texts[0] in ("", "a" * TOKENS)
                 return reply.texts[0]
 
-            async def is_explained():
+            async def is_explained_by(*command):
                 await send_prompt()
-                return stages.count_log_lines(OTHER_WEIGHTS) and "weights differ" in node.cli("status").stdout
+                return OTHER_WEIGHTS in node.cli(*command).stdout
 
-            await until(is_explained, 60, lambda: node.cli("status").stdout)
-            print(node.cli("status").stdout)
+            def read_status():
+                return node.cli("status").stdout
+
+            # An outdated decode group is restarted, and so loads the new weights.
+            await until(send_prompt, 300, read_status)
+            assert stages.count_log_lines(OTHER_WEIGHTS)
+            await until(lambda: is_explained_by("incidents", "decode/2"), 60, read_status)
+            print(node.cli("incidents", "decode/2").stdout)
+
+            # With an outdated prefill group, decode cannot complete its start.
+            write_weights(model, 3)
             node.cli("restart", "decode", "--yes")
-            await until(send_prompt, 300)
+            await until(lambda: is_explained_by("status"), 120, read_status)
+            await until(lambda: is_explained_by("incidents", "decode/4"), 120, read_status)
+            node.cli("restart", "prefill", "--yes")
+            await until(send_prompt, 300, read_status)

@@ -19,7 +19,7 @@ from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.facts import Connection, ReplicaFailure
 from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
-from yrnode.model.known_errors import CACHE_COPY, KNOWN_ERRORS, PROCESS_DIED, is_victim
+from yrnode.model.known_errors import CACHE_COPY, KNOWN_ERRORS, PROCESS_DIED, UNEQUAL_WEIGHTS, is_victim
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.policy.routing.relay_state import build_relay_state
@@ -52,6 +52,7 @@ REMOVALS = {
     "a killed server": (restart(Cause(Reason.KILLED, "was killed"), is_final=False), "other"),
     "a killed engine": (restart(replace(EXITED, error=PROCESS_DIED.name)), "other"),
     "a failed copy of the pool": (restart(replace(EXITED, error=CACHE_COPY.name)), "other"),
+    "other weights of prefill": (restart(replace(EXITED, error=UNEQUAL_WEIGHTS.name)), "other"),
     "the error of a victim": (restart(replace(EXITED, error=next(filter(is_victim, KNOWN_ERRORS)))), "other"),
     "a recovery in the engine": (set_group(SERVICE, "pre", recovery=EngineRecovery(count=1, cause=RAISED)), "raised"),
     "a failed start behind a custom router": (restart(START_FAILED), "raised"),

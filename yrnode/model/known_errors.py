@@ -82,6 +82,16 @@ CACHE_COPY = KnownError(
     ("a copy to or from the KV pool failed, and the engine cannot do without it", "KV 池读写失败，引擎无法继续运行"),
     ("check the pool's master, its free memory and its network", "检查 KV 池的 master、剩余内存和网络"),
 )
+UNEQUAL_WEIGHTS = KnownError(
+    "unequal-weights",
+    "",
+    "the KV blocks of prefill are refused: its weights differ",
+    ("prefill and decode have loaded different weights", "prefill 与 decode 加载的权重不一致"),
+    (
+        "give both the same files, and restart the group that still has the old ones",
+        "为两者提供相同的权重文件，并重启仍在使用旧权重的组",
+    ),
+)
 NATIVE_CRASH = KnownError(
     "native-crash",
     "",
@@ -111,6 +121,7 @@ START_REJECTED = KnownError(
 _TABLE = (
     PORT_IN_USE,
     CACHE_COPY,
+    UNEQUAL_WEIGHTS,
     KnownError(
         "memory-fault",
         "507053 507054",

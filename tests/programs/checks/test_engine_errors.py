@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from yrnode.injected.middleware.handoff_terms import OTHER_PROMPT, OTHER_WEIGHTS, REFUSAL
 from yrnode.model.known_errors import KNOWN_ERRORS, name_error
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import BLOCK_BYTES, format_header, read_blocks_backwards
@@ -15,6 +16,7 @@ from yrnode.programs.vllm.logs import engine_errors
 from yrnode.programs.vllm.logs.engine_errors import (
     find_fatal_exception,
     find_last_exception,
+    find_lasting_error,
     find_root_cause,
     read_failure_output,
 )
@@ -184,6 +186,18 @@ def test_a_rank_that_answers_with_errors_has_its_last_exception() -> None:
     request = ["ERROR:    Exception in ASGI application", *uncaught("", OWN)]
     assert find_last_exception([*TRANSFER, *request, *DEAD]) == OWN
     assert find_last_exception([*request, *report(1.0), *report(1.0)]) == ""
+
+
+def test_refused_weights_explain_a_failure_unless_the_rank_has_crashed_or_served_since() -> None:
+    text = f"{REFUSAL}: {OTHER_WEIGHTS}"
+    refusal = [*log(CORE, text), *log(API, "A request failed with an internal error")]
+    assert name_error(text) == "unequal-weights"
+    assert find_lasting_error([*TRANSFER, *refusal, *report(0.0), *report(0.0)]) == text
+    assert find_last_exception([*TRANSFER, *refusal]) == text
+    assert find_fatal_exception(refusal) == ""
+    assert find_lasting_error([*refusal, *step(FIRST, OWN)]) == OWN
+    assert find_lasting_error([*refusal, *report(1.0), *report(1.0)]) == ""
+    assert find_lasting_error([*TRANSFER, *log(CORE, f"{REFUSAL}: {OTHER_PROMPT}")]) == ""
 
 
 def test_damaged_output_raises_nothing() -> None:

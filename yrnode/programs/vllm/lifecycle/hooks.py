@@ -17,7 +17,7 @@ from yrnode.process.instance import Instance
 from yrnode.process.paths import open_regular
 from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.vllm.lifecycle.group_members import GroupMemberHooks
-from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
+from yrnode.programs.vllm.logs.engine_errors import find_last_exception, find_lasting_error, read_failure_output
 from yrnode.programs.vllm.logs.error_records import STARTED_MARK
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.resumption import prepare_resumption
@@ -60,7 +60,7 @@ class RankHooks(GroupMemberHooks):
         return read_failure_output(spec.log_file, instance)
 
     def find_logged_error(self, lines: list[str], of_request: bool) -> str:
-        return find_last_exception(lines) if of_request else find_fatal_exception(lines)
+        return find_last_exception(lines) if of_request else find_lasting_error(lines)
 
     def find_recent_error(self, lines: list[str]) -> str:
         """Return the rank's last error. vLLM also logs harmless errors before its server listens."""

@@ -16,6 +16,7 @@ from pathlib import Path
 from yrnode.model.known_errors import (
     KNOWN_ERRORS,
     PROCESS_DIED,
+    UNEQUAL_WEIGHTS,
     find_known_error,
     is_consequence,
     is_victim,
@@ -90,6 +91,14 @@ def find_fatal_exception(output: list[str]) -> str:
     errors = list_errors(output)
     first = _find_first_error(errors)
     return _describe(first, errors) if first else ""
+
+
+def find_lasting_error(output: list[str]) -> str:
+    """Return the fatal exception, or else the refusal of prefill's weights, after which decode serves no request."""
+    errors = list_errors(output)
+    refusals = (e for e in errors if any(map(UNEQUAL_WEIGHTS.pattern.search, e.exceptions)))
+    found = _find_first_error(errors) or next(refusals, None)
+    return _describe(found, errors) if found else ""
 
 
 def find_failed_step(output: list[str], within_s: float) -> str:

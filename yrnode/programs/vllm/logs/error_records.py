@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from yrnode.model.known_errors import NATIVE_CRASH, PROCESS_DIED
+from yrnode.model.known_errors import NATIVE_CRASH, PROCESS_DIED, UNEQUAL_WEIGHTS
 from yrnode.process.instance_output import COLOUR
 
 STARTED_MARK = "Application startup complete"
@@ -200,7 +200,7 @@ class _Parser:
             error.is_open = True
         elif _is_exception(text, error):
             self._add_exception(number, line, error)
-        elif kind := _find_native_kind(line):
+        elif kind := _find_untraced_kind(line):
             self._add_exception(number, line, self._begin(number, line, kind))
         elif error or find_cann_code(text):
             self._add_note(number, error or self._begin(number, line, Kind.LOGGED), text)
@@ -254,12 +254,12 @@ def _is_exception(text: str, error: ErrorRecord | None) -> bool:
     return match is not None and (has_frames or match[0].endswith(("Error", "Exception")))
 
 
-def _find_native_kind(line: LogLine) -> Kind | None:
+def _find_untraced_kind(line: LogLine) -> Kind | None:
     """Return the kind of an error that has no traceback."""
     if PROCESS_DIED.pattern.search(line.text):
         return Kind.DEATH
     if line.level:
-        return None
+        return Kind.LOGGED if UNEQUAL_WEIGHTS.pattern.search(line.text) else None
     if any(mark in line.text for mark in _CRASH_MARKS) or NATIVE_CRASH.pattern.search(line.text):
         return Kind.CRASH
     return Kind.LOGGED if _DEVICE_ERROR.search(line.text) else None
