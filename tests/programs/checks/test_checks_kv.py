@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -31,8 +33,8 @@ def python(tmp_path: Path) -> FakeSdkPython:
     return FakeSdkPython(tmp_path)
 
 
-def create_check(python: str, directory: Path) -> WorkerKvCheck:
-    worker = {"address": "127.0.0.1:18481"}
+def create_check(python: str, directory: Path, port: int = 18481) -> WorkerKvCheck:
+    worker = {"address": f"127.0.0.1:{port}"}
     params = {"python": python, **worker, "env": {"PATH": os.defpath}, "log": str(directory / "log/probe.log")}
     return WorkerKvCheck(CheckSpec("kv", period_s=1.0, timeout_s=1.0, params=params), create_context())
 
@@ -106,6 +108,19 @@ async def test_a_helper_that_exits_or_prints_something_else_is_replaced(
     one, two = python.pids
     assert gone(one)
     assert not gone(two)
+
+
+async def test_without_the_sdk_a_start_is_complete_only_when_the_worker_listens(tmp_path: Path) -> None:
+    """The other gates may still see the previous worker in etcd."""
+    starting = replace(SUBJECT, is_ready=False)
+    with socket.socket() as worker:
+        worker.bind(("127.0.0.1", 0))
+        check = create_check(str(tmp_path / "missing"), tmp_path, worker.getsockname()[1])
+        early = await check.probe(starting)
+        worker.listen()
+        late = await check.probe(starting)
+    assert [(result.status, result.passes_gate) for result in (early, late)] == [(UNKNOWN, False), (UNKNOWN, True)]
+    assert all("cannot start the SDK helper" in result.detail for result in (early, late))
 
 
 async def test_a_hung_helper_is_replaced(create: Create, python: FakeSdkPython) -> None:

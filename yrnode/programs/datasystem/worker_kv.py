@@ -112,6 +112,13 @@ class SdkCheck(Check):
 class WorkerKvCheck(SdkCheck):
     _working_key = ""
 
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        result = await super().probe(subject)
+        # Without the SDK, only etcd shows that a start is complete, and it may still have the previous worker.
+        if result.passes_gate and not subject.is_ready and not await _is_listening(self.params["address"]):
+            return unknown(f"the worker does not listen yet; {result.detail}")
+        return result
+
     async def probe_worker(self, helper: KvHelper) -> CheckResult:
         key = self._working_key or create_key()
         self._working_key = ""
@@ -119,6 +126,16 @@ class WorkerKvCheck(SdkCheck):
         if result.status is CheckStatus.OK:
             self._working_key = key
         return result
+
+
+async def _is_listening(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    try:
+        _, writer = await asyncio.open_connection(host, port)
+    except OSError:
+        return False
+    writer.close()
+    return True
 
 
 def create_key() -> str:
