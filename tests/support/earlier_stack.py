@@ -10,7 +10,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from tests.support.cluster_file import fake_group, node_file
+from tests.support.cluster_file import REMOVED, fake_group, node_file
 from tests.support.etcd import encoded, post
 from tests.support.node import RunningNode
 from tests.support.pages import ROOT
@@ -23,6 +23,8 @@ DATA = ROOT / "tests/compat/migration/data"
 SAVED_RELEASES = (FORMAT_1, FORMAT_2, VERSION_0_6_0)
 CLUSTER = "saved"
 PAUSE_REASON = "maintenance of the switch"
+WITHOUT_LATER_KEYS = {"network": REMOVED}
+"""The tests' usual file has this key, which the first releases do not know."""
 _PROGRAM_DIRECTORY = re.compile(r'"/[^"]*/(bin|source)/')
 
 
@@ -34,7 +36,7 @@ def build_cluster_file(commit):
     file = node_file(1, cache=True, cluster=CLUSTER, bin={"vllm": build_fake_command(commit)})
     file = file.changed({"groups.spare": fake_group({"n0": 1}, allocate_ports(1), devices={"n0": [7]})})
     if commit != VERSION_0_6_0:
-        return file
+        return file.changed(WITHOUT_LATER_KEYS)
     port = allocate_ports(2)
     # `router.group` and `checks.worker.key` are names of format 1, which only a stored revision may still have.
     router = {"node": "n0", "kind": "vllm-router", "group": "serve", "port": port}

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file
-from tests.support.earlier_stack import PAUSE_REASON, EarlierNode, build_fake_command
+from tests.support.earlier_stack import PAUSE_REASON, WITHOUT_LATER_KEYS, EarlierNode, build_fake_command
 from tests.support.node import RunningNode
 from tests.support.releases import FORMAT_1, build_release
 from yrnode.process import process_table
@@ -127,7 +127,7 @@ def test_one_node_keeps_everything():
 
 @pytest.mark.heavy
 def test_two_nodes_are_upgraded_in_turn_and_one_has_an_empty_disk():
-    file = cluster_file(2, cache=True, bin={"vllm": build_fake_command(FORMAT_1)})
+    file = cluster_file(2, cache=True, bin={"vllm": build_fake_command(FORMAT_1)}).changed(WITHOUT_LATER_KEYS)
     with cluster(file, 2, start=False) as nodes, ending_processes(nodes["n0"], nodes["n1"]):
         first, second = nodes["n0"], nodes["n1"]
         first.program = second.program = build_release(FORMAT_1) / "yrnode"
