@@ -240,12 +240,10 @@ def test_ranks_that_are_killed_together_with_the_daemon_are_restarted(pair: Real
 
 
 def test_a_stop_is_graceful_and_leaves_no_processes(pair: RealNode) -> None:
-    def count_shutdowns() -> int:
-        log = pair.dir / "log/rank-serve-1.log"
-        return log.read_text(errors="replace").count("Application shutdown complete")
-
-    leaders, shutdowns = [pair.pids()[rank] for rank in RANKS], count_shutdowns()
+    log = pair.dir / "log/rank-serve-1.log"
+    leaders, begin = [pair.pids()[rank] for rank in RANKS], log.stat().st_size
     assert pair.stop(120) == 0
     assert pair.left() == []
     assert [str(p) for leader in leaders for p in vllm.session(leader)] == []
-    assert count_shutdowns() == shutdowns + 1
+    output = log.read_bytes()[begin:].decode(errors="replace")
+    assert output.count("Application shutdown complete") == 1, f"{output}\n{pair.tail()}"
