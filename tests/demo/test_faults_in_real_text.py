@@ -2,11 +2,13 @@
 
 import contextlib
 import itertools
+import json
 import os
 import signal
 import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -39,8 +41,13 @@ def cluster():
 
 
 def empty_local_caches(cluster):
+    def try_reset(url):
+        with open_url(urllib.request.Request(f"{url}/reset_prefix_cache", method="POST")) as response:
+            return json.load(response)["success"]
+
     for url in cluster.rank_urls.values():
-        open_url(urllib.request.Request(f"{url}/reset_prefix_cache", method="POST")).close()
+        # vLLM refuses while a request has blocks, such as a probe of yrnode.
+        wait_until(partial(try_reset, url), 120)
 
 
 def request_all(url, prompts, **fields):
