@@ -9,7 +9,7 @@ from tests.support.stage_faults import TOKENS, Load, StageFaults
 from tests.support.streams import TEXT
 from tests.support.text_client import TextClient, build_body
 from tests.support.waiting import until
-from yrnode.injected.middleware.handoff_terms import OTHER_WEIGHTS
+from yrnode.injected.middleware.handoff_terms import OTHER_WEIGHTS, REFUSAL
 
 pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.one_release, pytest.mark.timeout(1200)]
 LOAD = Load(clients=1, stream_s=1, expect_text=lambda _: "a" * TOKENS)
@@ -28,23 +28,26 @@ async def test_no_response_is_wrong_and_the_operator_learns_the_cause(lab, tmp_p
                 assert reply.texts[0] in ("", "a" * TOKENS)
                 return reply.texts[0]
 
-            async def is_explained_by(*command):
-                await send_prompt()
-                return OTHER_WEIGHTS in node.cli(*command).stdout
-
             def read_status():
                 return node.cli("status").stdout
+
+            async def is_in_status():
+                await send_prompt()
+                return OTHER_WEIGHTS in read_status()
+
+            async def is_cause_of(incident):
+                await send_prompt()
+                return f"detail: {REFUSAL}: {OTHER_WEIGHTS}" in node.cli("incidents", incident).stdout
 
             # An outdated decode group is restarted, and so loads the new weights.
             await until(send_prompt, 300, read_status)
             assert stages.count_log_lines(OTHER_WEIGHTS)
-            await until(lambda: is_explained_by("incidents", "decode/2"), 60, read_status)
-            print(node.cli("incidents", "decode/2").stdout)
+            await until(lambda: is_cause_of("decode/2"), 60, read_status)
 
             # With an outdated prefill group, decode cannot complete its start.
             write_weights(model, 3)
             node.cli("restart", "decode", "--yes")
-            await until(lambda: is_explained_by("status"), 120, read_status)
-            await until(lambda: is_explained_by("incidents", "decode/4"), 120, read_status)
+            await until(is_in_status, 120, read_status)
+            await until(lambda: is_cause_of("decode/4"), 120, read_status)
             node.cli("restart", "prefill", "--yes")
             await until(send_prompt, 300, read_status)
