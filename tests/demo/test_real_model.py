@@ -52,6 +52,7 @@ def test_it_keeps_serving_and_prints_commands_that_work(env, spawn, tmp_path):
     try:
         wait_until(lambda: "Ctrl-C" in output.read_text() or demo.poll() is not None, 900, output.read_text)
         text = output.read_text()
+        assert demo.poll() is None, text
         assert "FAILED" not in text
 
         def run_printed(label):
