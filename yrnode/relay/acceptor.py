@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import resource
 import select
 import socket
 import ssl
 import stat
 from collections.abc import Callable
 
+from yrnode.relay.connections import ConnectionTable
 from yrnode.relay.entry import CLIENT_TIMEOUT_S
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.protocol.messages import RelaySettings
@@ -27,8 +27,6 @@ ACCEPTS_PER_ITERATION = 16
 GIVE_WAY_S = 0.005
 """How long a process leaves a new connection to one that has fewer, which may be busy or frozen."""
 ERROR_PAUSE_S = 0.1
-MAX_HANDSHAKES = 1024
-"""The most unfinished TLS handshakes of a process. A further one ends the oldest, so they lock no client out."""
 _STDIN = 0
 
 
@@ -46,18 +44,19 @@ class SharedListener:
 class Acceptor:
     """Accepts connections for one process, while no other one has fewer."""
 
-    def __init__(self, listener: SharedListener, progress: ProgressCounters, number: int) -> None:
+    def __init__(
+        self, listener: SharedListener, progress: ProgressCounters, table: ConnectionTable, number: int
+    ) -> None:
         self.has_started = False
         self._listener = listener.socket
         self._connections = listener.connections
         self._progress = progress
+        self._table = table
         self._number = number
         self._socket_class = _count_closes(progress.create_socket_class(number), listener.connections, number)
         self._loop = asyncio.get_running_loop()
         self._handshakes: dict[asyncio.Task[None], None] = {}
         """The connections that are being set up, oldest first."""
-        # The limits for connections leave only this share of the descriptors.
-        self._max_handshakes = min(MAX_HANDSHAKES, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 25)
         self._pause: asyncio.TimerHandle | None = None
 
     @property
@@ -107,7 +106,8 @@ class Acceptor:
         self._accept(has_given_way=True)
 
     def _begin_handshake(self, connection: socket.socket) -> None:
-        if len(self._handshakes) >= self._max_handshakes:
+        # Refusing the newest would let anyone lock clients out.
+        if len(self._handshakes) >= self._table.max_handshakes:
             oldest = next(iter(self._handshakes))
             del self._handshakes[oldest]
             oldest.cancel()

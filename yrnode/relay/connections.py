@@ -45,12 +45,18 @@ class ConnectionLimits:
     admitted: int = 10_000
     anonymous: int = 4096
     anonymous_bytes: int = 64 << 20
+    handshakes: int = 1024
+    """The room for unfinished TLS handshakes that remains when the anonymous connections are at their limit."""
 
     @classmethod
     def fit_open_files(cls) -> ConnectionLimits:
         """Return the limits for this process. An admitted connection needs up to two more, to prefill and decode."""
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return cls(min(cls.admitted, files // 4), min(cls.anonymous, files // 5))
+        return cls(
+            admitted=min(cls.admitted, files // 4),
+            anonymous=min(cls.anonymous, files // 5),
+            handshakes=min(cls.handshakes, files // 25),
+        )
 
 
 class ConnectionTable:
@@ -66,6 +72,11 @@ class ConnectionTable:
         self._idle: OrderedDict[ClientConnection, None] = OrderedDict()
         """The admitted connections between two requests, in the same order."""
         self._busy: set[ClientConnection] = set()
+
+    @property
+    def max_handshakes(self) -> int:
+        """How many TLS handshakes may be unfinished. In a burst, they use the free room of anonymous connections."""
+        return self._limits.handshakes + self._limits.anonymous - len(self._anonymous)
 
     def record_activity(self, connection: ClientConnection) -> None:
         """Record that a connection is new, or has received data. This may close anonymous connections."""

@@ -52,7 +52,7 @@ class RelayEntry:
         self._context = context
         self._decoder = BodyDecoder(context.settings.max_body)
         self._analyzer = BodyAnalyzer(context.settings)
-        self._connections = ConnectionTable(ConnectionLimits.fit_open_files())
+        self.connections = ConnectionTable(ConnectionLimits.fit_open_files())
         self.guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
         self.active = 0
         """The number of requests that have not ended."""
@@ -70,7 +70,7 @@ class RelayEntry:
         # An application's own runner cannot create another protocol.
         application = web.AppRunner(app)
         await application.setup()
-        server = LimitedServer(cast("web.Server", application.server), self._connections)
+        server = LimitedServer(cast("web.Server", application.server), self.connections)
         runner = web.ServerRunner(server, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
         await runner.setup()
         return runner
@@ -123,7 +123,7 @@ class RelayEntry:
         is_exempt = get_trace(request).is_routine
         if not is_exempt and self._context.saturation.is_saturated(time.monotonic()):
             raise RelayError(503, "relay_saturated", "the relay lacks the CPU time for another request")
-        return self._connections.admit(cast("ClientConnection", request.protocol), is_exempt=is_exempt)
+        return self.connections.admit(cast("ClientConnection", request.protocol), is_exempt=is_exempt)
 
     async def _receive_request(self, request: web.Request, access: Access, sizes: list[int]) -> RelayClient:
         """Read, decode and analyze the body, of which only the returned client keeps a copy. Raises RelayError."""

@@ -59,7 +59,7 @@ class RelayServer:
         self._number = number
         self._saved = shared.saved[number]
         self._entry = RelayEntry(context)
-        self._acceptor = Acceptor(shared.listener, shared.progress, number)
+        self._acceptor = Acceptor(shared.listener, shared.progress, self._entry.connections, number)
         self._active: ActiveInstance | None = None
         self._left_at = math.inf
         self._replaced_at = math.inf
