@@ -19,7 +19,7 @@ import pytest_asyncio
 from tests.process.process_lab import gone
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
-from tests.support.waiting import scale
+from tests.support.waiting import scale, until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem.worker_kv import HELPER, WorkerKvCheck
@@ -112,13 +112,17 @@ async def test_a_helper_that_exits_or_prints_something_else_is_replaced(
 
 async def test_without_the_sdk_a_start_is_complete_only_when_the_worker_listens(tmp_path: Path) -> None:
     """The other gates may still see the previous worker in etcd."""
-    starting = replace(SUBJECT, is_ready=False)
+
+    async def probe_start() -> CheckResult | None:
+        result = await check.probe(replace(SUBJECT, is_ready=False))
+        return None if "still loading" in result.detail else result
+
     with socket.socket() as worker:
         worker.bind(("127.0.0.1", 0))
         check = create_check(str(tmp_path / "missing"), tmp_path, worker.getsockname()[1])
-        early = await check.probe(starting)
+        early = await until(probe_start)
         worker.listen()
-        late = await check.probe(starting)
+        late = await until(probe_start)
     assert [(result.status, result.passes_gate) for result in (early, late)] == [(UNKNOWN, False), (UNKNOWN, True)]
     assert all("cannot start the SDK helper" in result.detail for result in (early, late))
 

@@ -114,7 +114,7 @@ class WorkerKvCheck(SdkCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         result = await super().probe(subject)
-        # Without the SDK, only etcd shows that a start is complete, and it may still have the previous worker.
+        # Without the SDK, only etcd shows that a start is complete, and it may still list the previous worker.
         if result.passes_gate and not subject.is_ready and not await _is_listening(self.params["address"]):
             return unknown(f"the worker does not listen yet; {result.detail}")
         return result
