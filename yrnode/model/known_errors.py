@@ -85,7 +85,7 @@ CACHE_COPY = KnownError(
 UNEQUAL_WEIGHTS = KnownError(
     "unequal-weights",
     "",
-    "the KV blocks of prefill are refused: its weights differ",
+    "^yrnode: the KV blocks of prefill are refused: its weights differ",
     ("prefill and decode have loaded different weights", "prefill 与 decode 加载的权重不一致"),
     (
         "give both the same files, and restart the group that still has the old ones",

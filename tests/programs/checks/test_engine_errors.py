@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -188,16 +189,36 @@ def test_a_rank_that_answers_with_errors_has_its_last_exception() -> None:
     assert find_last_exception([*request, *report(1.0), *report(1.0)]) == ""
 
 
-def test_refused_weights_explain_a_failure_unless_the_rank_has_crashed_or_served_since() -> None:
-    text = f"{REFUSAL}: {OTHER_WEIGHTS}"
-    refusal = [*log(CORE, text), *log(API, "A request failed with an internal error")]
-    assert name_error(text) == "unequal-weights"
-    assert find_lasting_error([*TRANSFER, *refusal, *report(0.0), *report(0.0)]) == text
-    assert find_last_exception([*TRANSFER, *refusal]) == text
-    assert find_fatal_exception(refusal) == ""
-    assert find_lasting_error([*refusal, *step(FIRST, OWN)]) == OWN
-    assert find_lasting_error([*refusal, *report(1.0), *report(1.0)]) == ""
-    assert find_lasting_error([*TRANSFER, *log(CORE, f"{REFUSAL}: {OTHER_PROMPT}")]) == ""
+UNEQUAL = f"{REFUSAL}: {OTHER_WEIGHTS}"
+
+
+@pytest.fixture
+def at_ten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(engine_errors, "time", SimpleNamespace(strftime=lambda _: "01 10:00:00"))
+
+
+def refuse(text: str = UNEQUAL, at: str = "09:59:30") -> list[str]:
+    return [*log(CORE, text, place="handoff_terms.py:1", at=at), *log(API, "A request failed", at=at)]
+
+
+@pytest.mark.usefixtures("at_ten")
+def test_unequal_weights_explain_a_failure_unless_they_are_old_or_the_rank_has_crashed() -> None:
+    assert name_error(UNEQUAL) == "unequal-weights"
+    assert find_lasting_error([*TRANSFER, *refuse(), *report(0.0), *report(0.0)]) == UNEQUAL
+    assert find_last_exception([*TRANSFER, *refuse()]) == UNEQUAL
+    assert find_fatal_exception(refuse()) == ""
+    assert find_lasting_error([*refuse(), *step(FIRST, OWN)]) == OWN
+    assert find_lasting_error([*refuse(), *report(1.0), *report(1.0)]) == ""
+    assert find_lasting_error(refuse(at="09:58:30")) == ""
+    assert find_lasting_error([*TRANSFER, *refuse(f"{REFUSAL}: {OTHER_PROMPT}")]) == ""
+
+
+@pytest.mark.usefixtures("at_ten")
+def test_the_text_of_a_client_is_no_refusal_of_weights() -> None:
+    quote = f"ValueError: an invalid value: {UNEQUAL}"
+    assert name_error(quote) == "other"
+    assert find_lasting_error(log(API, "A request failed.", *FRAMES, quote)) == ""
+    assert find_lasting_error(log(API, "An invalid value:", UNEQUAL)) == ""
 
 
 def test_damaged_output_raises_nothing() -> None:

@@ -43,6 +43,8 @@ MAX_KEPT_BLOCKS = 8
 FOLLOWING_BLOCKS = 3
 SURVIVED_S = 60
 """A worker's exception did not cause another exception that comes this much later."""
+RECENT_REFUSAL_S = 60
+"""Twice the longest pause between two canaries that fail."""
 # Each error, and each reason of CANN, is compared with the whole table of known errors.
 MAX_COMPARED = 64
 MAX_REASON_LENGTH = 500
@@ -94,19 +96,18 @@ def find_fatal_exception(output: list[str]) -> str:
 
 
 def find_lasting_error(output: list[str]) -> str:
-    """Return the fatal exception, or else the refusal of prefill's weights, after which decode serves no request."""
+    """Return the fatal exception, or else a recent refusal of unequal weights, which fails each such handoff."""
     errors = list_errors(output)
-    refusals = (e for e in errors if any(map(UNEQUAL_WEIGHTS.pattern.search, e.exceptions)))
+    recent = _select_recent(errors, RECENT_REFUSAL_S)
+    refusals = (e for e in recent if any(map(UNEQUAL_WEIGHTS.pattern.search, e.exceptions)))
     found = _find_first_error(errors) or next(refusals, None)
     return _describe(found, errors) if found else ""
 
 
 def find_failed_step(output: list[str], within_s: float) -> str:
-    """Return the exception that has ended a step of a worker within this time. The log has the local time."""
-    now_s = parse_record_time(time.strftime("%d %H:%M:%S"))
+    """Return the exception that has ended a step of a worker within this time."""
     errors = list_errors(output)
-    recent = [e for e in errors if e.kind is Kind.STEP and e.at_s is not None and 0 <= now_s - e.at_s <= within_s]
-    first = _find_first_error(recent)
+    first = _find_first_error([e for e in _select_recent(errors, within_s) if e.kind is Kind.STEP])
     return _describe(first, errors) if first else ""
 
 
@@ -130,6 +131,12 @@ def find_root_cause(output: list[str], process_exit: ProcessExit) -> str:
     # The last message of a killed process does not explain its exit. torch_npu ends every failure with ERR99999.
     messages = (line.strip() for line in reversed(output) if process_exit.code is not None)
     return next((line for line in messages if line and not re.search("^---|ERR99999|TBE Subprocess", line)), "")
+
+
+def _select_recent(errors: list[ErrorRecord], within_s: float) -> list[ErrorRecord]:
+    """Return the errors that were logged within this time. The log has the local time."""
+    now_s = parse_record_time(time.strftime("%d %H:%M:%S"))
+    return [e for e in errors if e.at_s is not None and 0 <= now_s - e.at_s <= within_s]
 
 
 def _find_first_error(errors: list[ErrorRecord], has_exited: bool = False) -> ErrorRecord | None:

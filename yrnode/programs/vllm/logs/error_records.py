@@ -259,7 +259,9 @@ def _find_untraced_kind(line: LogLine) -> Kind | None:
     if PROCESS_DIED.pattern.search(line.text):
         return Kind.DEATH
     if line.level:
-        return Kind.LOGGED if UNEQUAL_WEIGHTS.pattern.search(line.text) else None
+        # Other records may quote a client.
+        is_refusal = "handoff_terms.py" in line.place and UNEQUAL_WEIGHTS.pattern.search(line.text)
+        return Kind.LOGGED if is_refusal else None
     if any(mark in line.text for mark in _CRASH_MARKS) or NATIVE_CRASH.pattern.search(line.text):
         return Kind.CRASH
     return Kind.LOGGED if _DEVICE_ERROR.search(line.text) else None
