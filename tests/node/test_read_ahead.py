@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,9 +19,9 @@ from tests.support.cluster_file import ClusterFile, node_file
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import yrnode
 from tests.support.node_state import create_node_state
-from tests.support.page_cache import evict_file, read_share
+from tests.support.page_cache import clear_file, evict_file, read_share
 from tests.support.python_builds import create_memory_file
-from tests.support.tmpfs import tmpfs
+from tests.support.tmpfs import mounted, tmpfs
 from tests.support.vllm_package import install_fake_vllm
 from tests.support.waiting import until
 from yrnode.cli.status_tables import format_weights
@@ -35,16 +36,22 @@ from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.datasystem.worker_memory import read_touched_bytes
 
 
-def create_model(directory: Path, count: int = 2) -> list[Path]:
-    """Files of 1 MB that are not resident."""
-    directory.mkdir(exist_ok=True)
+@pytest.fixture
+def ramfs(tmp_path: Path) -> Iterator[Path]:
+    """A directory whose pages stay resident. Some hosts reclaim the idle pages of a disk within seconds."""
+    (tmp_path / "ramfs").mkdir()
+    with mounted(tmp_path / "ramfs", "8m", "ramfs") as directory:
+        yield directory
+
+
+def create_model(directory: Path) -> list[Path]:
+    """Two files of 1 MB that are not resident."""
+    directory.mkdir()
     (directory / "config.json").write_text('{"model_type": "demo"}')
-    files = [directory / f"model-{number}.safetensors" for number in range(count)]
+    files = [directory / f"model-{number}.safetensors" for number in range(2)]
     for file in files:
-        file.write_bytes(os.urandom(MB))
-        evict_file(file)
-    if any(map(read_share, files)):
-        pytest.skip("this file system keeps its files in memory")
+        clear_file(file, MB)
+    assert not any(map(read_share, files))
     return files
 
 
@@ -91,7 +98,12 @@ def test_only_files_that_vllm_loads(tmp_path: Path, present: str, load_format: s
 
 
 def test_reading_ends_in_time_and_continues_up_to_the_limit(tmp_path: Path) -> None:
-    files = create_model(tmp_path, 3)
+    files = [tmp_path / f"model-{number}.safetensors" for number in range(3)]
+    for file in files:
+        file.write_bytes(os.urandom(MB))
+        evict_file(file)
+    if any(map(read_share, files)):
+        pytest.skip("this file system keeps its files in memory")
     assert read_ahead_helper.read_weights(str(tmp_path), "auto", (), 0, 3 * MB, 1e-9) == (3 * MB, MB, MB)
     evict_file(files[0])
     assert read_ahead_helper.read_weights(str(tmp_path), "auto", (), MB, 2 * MB, 60)[2] == 2 * MB
@@ -135,28 +147,28 @@ def test_it_can_be_turned_off(tmp_path: Path) -> None:
         ("nfs4", "shared", {"read_ahead": True}, True),
     ],
 )
-def test_by_default_only_a_local_disk_is_read(tmp_path, monkeypatch, file_system, model, restarts, is_read):
-    files = create_model(tmp_path / "shared")
-    (tmp_path / "link").symlink_to(tmp_path / "shared")
-    (tmp_path / "links").mkdir()
+def test_by_default_only_a_local_disk_is_read(tmp_path, ramfs, monkeypatch, file_system, model, restarts, is_read):
+    files = create_model(ramfs / "shared")
+    (ramfs / "link").symlink_to(ramfs / "shared")
+    (ramfs / "links").mkdir()
     for file in files:
-        (tmp_path / "links" / file.name).symlink_to(file)
+        (ramfs / "links" / file.name).symlink_to(file)
     mounts = tmp_path / "mountinfo"
-    mounts.write_text(f"1 0 8:1 / / rw - ext4 a rw\n2 1 0:9 / {tmp_path}/shared rw - {file_system} b rw\n")
+    mounts.write_text(f"1 0 8:1 / / rw - ext4 a rw\n2 1 0:9 / {ramfs}/shared rw - {file_system} b rw\n")
     monkeypatch.setattr(feature, "MOUNTS_FILE", mounts)
     monkeypatch.setattr(feature, "read_budget", lambda worker: 4 * MB)
-    state = create_state(tmp_path, tmp_path / model, restarts=restarts)
+    state = create_state(tmp_path, ramfs / model, restarts=restarts)
     # Weights that are not read are still measured, and get no limit.
     expected = WeightStatus(2 * MB, 2 * MB, 2 * MB) if is_read else WeightStatus(2 * MB, 0)
     asyncio.run(run_until(state, lambda weights: weights.get("g0") == expected))
     assert [read_share(file) == 1 for file in files] == [is_read] * len(files)
 
 
-def test_models_share_the_budget_and_groups_share_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_models_share_the_budget_and_groups_share_a_model(tmp_path, ramfs, monkeypatch):
     monkeypatch.setattr(feature, "read_budget", lambda worker: 3 * MB)
-    create_model(tmp_path / "a")
-    create_model(tmp_path / "b")
-    state = create_state(tmp_path, tmp_path / "a", tmp_path / "a", tmp_path / "b")
+    create_model(ramfs / "a")
+    create_model(ramfs / "b")
+    state = create_state(tmp_path, ramfs / "a", ramfs / "a", ramfs / "b")
     found = asyncio.run(
         run_until(state, lambda weights: sum(bool(w.limit_bytes) > w.is_reading for w in weights.values()) == 3)
     )
@@ -167,25 +179,23 @@ def test_models_share_the_budget_and_groups_share_a_model(tmp_path: Path, monkey
     }
 
 
-def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(tmp_path, ramfs, monkeypatch):
     monkeypatch.setattr(feature, "read_budget", lambda worker: 4 * MB)
-    files = create_model(tmp_path / "local")
-    state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local")
+    files = create_model(ramfs / "local")
+    state = create_state(tmp_path, tmp_path / "remote", ramfs / "local")
     with contextlib.closing(FreezableMount(tmp_path / "remote", "fuse")) as mount, mount.frozen():
         asyncio.run(run_until(state, lambda _: all(read_share(file) == 1 for file in files)))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Path) -> None:
-    files, gate = create_model(tmp_path / "model"), tmp_path / "gate"
+def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Path, ramfs: Path) -> None:
+    files, gate = create_model(ramfs / "model"), tmp_path / "gate"
     # The rank waits for the gate, and the fake vLLM reads no weights.
     program = install_fake_vllm(tmp_path, "0.32.0")
     waiting = f"env > {tmp_path}/env; until [ -e {gate} ]; do sleep 0.1; done\nFAKE"
     program.write_text(program.read_text().replace("FAKE", waiting, 1))
-    with yrnode(node_file(ranks=1).changed({"bin.vllm": program, "groups.serve.model": tmp_path / "model"})) as node:
+    with yrnode(node_file(ranks=1).changed({"bin.vllm": program, "groups.serve.model": ramfs / "model"})) as node:
         done = vars(WeightStatus(2 * MB, 2 * MB, 2 * MB))
         node.wait("resident weights", lambda: node.status()["groups"].get("serve", {}).get("weights") == done)
         gate.touch()
@@ -197,7 +207,7 @@ def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Pa
         (root / "graph").touch()
 
         gate.unlink()
-        evict_file(files[1])
+        clear_file(files[1], MB)
         assert read_share(files[1]) < 1
         os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
         node.wait("resident weights", lambda: read_share(files[1]) == 1)

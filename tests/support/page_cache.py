@@ -14,6 +14,12 @@ def evict_file(path: Path) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def clear_file(path: Path, size: int) -> None:
+    """Make the file one hole. It is not resident until somebody reads it, even on a ramfs, which evicts nothing."""
+    with open(path, "wb") as file:
+        file.truncate(size)
+
+
 def read_share(path: Path) -> float:
     with open(path, "rb") as file:
         return read_resident_share(file.fileno(), 0, path.stat().st_size)

@@ -1,4 +1,4 @@
-"""A small file system of its own, for tests of full disks."""
+"""A small file system of its own, for tests of full disks and of the page cache."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 
 
 @contextlib.contextmanager
-def mounted(folder: Path, size: str) -> Iterator[Path]:
+def mounted(folder: Path, size: str, kind: str = "tmpfs") -> Iterator[Path]:
     """Mounted with `-o size=…`; the test is skipped where that needs rights that we do not have."""
     if os.geteuid() != 0:
         pytest.skip("mounting a small file system needs root")
-    argv = ["mount", "-t", "tmpfs", "-o", f"size={size}", "yrnode-test", str(folder)]
+    argv = ["mount", "-t", kind, "-o", f"size={size}", "yrnode-test", str(folder)]
     done = subprocess.run(argv, capture_output=True, check=False)
     if done.returncode:
         pytest.skip(f"no mount here: {done.stderr.decode().strip()}")

@@ -12,7 +12,7 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 NAME = "file system"
 REMOTE = ("nfs", "cifs", "smb", "9p", "ceph", "lustre", "glusterfs", "fuse", "virtiofs", "gpfs", "vfat", "exfat")
 """Prefixes of file systems that another machine serves, or that do not support sockets and their permissions."""
-LOCAL = ("ext", "xfs", "btrfs", "f2fs", "zfs", "overlay", "tmpfs")
+LOCAL = ("ext", "xfs", "btrfs", "f2fs", "zfs", "overlay", "tmpfs", "ramfs")
 """Prefixes of file systems that are known to be local. Shared storage has more kinds than `REMOTE` lists."""
 
 
