@@ -39,6 +39,17 @@ from yrnode.cli.main import main
 os.fsync = lambda fd: stat.S_ISREG(os.fstat(fd).st_mode) and signal.raise_signal(signal.SIGTERM)
 main(sys.argv[1:])
 """
+SIGNAL_IN_CALLBACK = """\
+import signal, sys
+from typing import Annotated
+from pydantic import PlainSerializer, TypeAdapter
+from yrnode.cli import collect, main
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+adapter = TypeAdapter(Annotated[int, PlainSerializer(lambda value: {action})])
+collect.locate_daemon = lambda *args, **options: adapter.dump_python(1)
+sys.exit(main.main(["collect"]))
+"""
 SIGNAL_IN_WORKER = """\
 import signal, threading, types
 from yrnode.cli.exit_signals import exit_on_signals
@@ -101,6 +112,16 @@ def test_terminated_certs_leaves_no_half_written_key(tmp_path):
     done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(60), check=False)
     assert (done.returncode, done.stderr) == (128 + signal.SIGTERM, "")
     assert os.listdir(tmp_path / "ca") == []
+
+
+@pytest.mark.parametrize(
+    ("action", "code"),
+    [("signal.raise_signal(signal.SIGINT)", 130), ("signal.raise_signal(signal.SIGTERM)", 143), ("1 / 0", 1)],
+)
+def test_a_signal_in_a_callback_of_a_library_is_no_error(action, code):
+    argv = [sys.executable, "-c", SIGNAL_IN_CALLBACK.format(action=action)]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(60), check=False)
+    assert (done.returncode, "Traceback" in done.stderr) == (code, code == 1), done.stderr
 
 
 def test_a_signal_to_a_worker_thread_ends_the_wait_for_the_hosts():

@@ -146,6 +146,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _report_error(f"yrnode: {problem}; set LC_ALL=C.UTF-8", EXIT_USAGE, ())
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
+    except Exception as e:
+        # A library such as pydantic wraps what a signal raises while it calls back into Python.
+        if isinstance(e.__cause__, KeyboardInterrupt):
+            return EXIT_INTERRUPTED
+        if isinstance(e.__cause__, SystemExit):
+            raise e.__cause__ from None
+        raise
     return code
 
 
