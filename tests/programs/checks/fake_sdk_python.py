@@ -19,6 +19,7 @@ def answer(**values):
 {greeting}
 for number, line in enumerate(sys.stdin):
     request = json.loads(line)
+    open(here + "/asked", "w").close()
     {body}
 """
 
@@ -41,6 +42,10 @@ class FakeSdkPython:
         """Of all processes that it has started, in order."""
         path = self.directory / "pids"
         return [int(line) for line in path.read_text().split()] if path.exists() else []
+
+    @property
+    def was_asked(self) -> bool:
+        return (self.directory / "asked").exists()
 
     @property
     def has_ended(self) -> bool:

@@ -22,6 +22,7 @@ from tests.programs.checks.fake_sdk_python import FakeSdkPython
 from tests.support.waiting import scale, until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.datasystem.worker_kv import HELPER, WorkerKvCheck
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
@@ -57,8 +58,23 @@ async def create(python: FakeSdkPython) -> AsyncIterator[Create]:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-async def probe(check: WorkerKvCheck, timeout_s: float = 20.0) -> CheckResult:
-    return await asyncio.wait_for(check.probe(SUBJECT), timeout_s)
+async def probe(check: WorkerKvCheck, subject: CheckSubject = SUBJECT) -> CheckResult:
+    """Return the first result after the start of the helper, which may take longer than one probe."""
+
+    async def probe_once() -> CheckResult | None:
+        result = await asyncio.wait_for(check.probe(subject), scale(20))
+        return None if "still loading" in result.detail else result
+
+    return await until(probe_once)
+
+
+async def abandon_probe(check: WorkerKvCheck, python: FakeSdkPython) -> None:
+    """Cancel a probe that waits for the helper's answer, as its timeout does."""
+    task = asyncio.create_task(probe(check))
+    await until(lambda: python.was_asked)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
 
 
 async def test_one_helper_serves_all_probes(create: Create, python: FakeSdkPython) -> None:
@@ -112,43 +128,39 @@ async def test_a_helper_that_exits_or_prints_something_else_is_replaced(
 
 async def test_without_the_sdk_a_start_is_complete_only_when_the_worker_listens(tmp_path: Path) -> None:
     """The other gates may still see the previous worker in etcd."""
-
-    async def probe_start() -> CheckResult | None:
-        result = await check.probe(replace(SUBJECT, is_ready=False))
-        return None if "still loading" in result.detail else result
-
+    starting = replace(SUBJECT, is_ready=False)
     with socket.socket() as worker:
         worker.bind(("127.0.0.1", 0))
         check = create_check(str(tmp_path / "missing"), tmp_path, worker.getsockname()[1])
-        early = await until(probe_start)
+        early = await probe(check, starting)
         worker.listen()
-        late = await until(probe_start)
+        late = await probe(check, starting)
     assert [(result.status, result.passes_gate) for result in (early, late)] == [(UNKNOWN, False), (UNKNOWN, True)]
     assert all("cannot start the SDK helper" in result.detail for result in (early, late))
 
 
 async def test_a_hung_helper_is_replaced(create: Create, python: FakeSdkPython) -> None:
     check = create("if len(open(here + '/pids').readlines()) == 1:\n    time.sleep(60)\nanswer()")
-    with pytest.raises(asyncio.TimeoutError):
-        await probe(check, 0.5)
+    await abandon_probe(check, python)
     assert (await probe(check)).status is OK
     assert len(python.pids) == 2
     assert gone(python.pids[0])
 
 
-async def test_a_late_answer_is_not_used_for_the_next_probe(create: Create) -> None:
-    check = create("if number == 0: time.sleep(0.6)\nanswer() if number else answer(error='late')")
-    with pytest.raises(asyncio.TimeoutError):
-        await probe(check, 0.3)
-    await asyncio.sleep(0.5)
+async def test_a_late_answer_is_not_used_for_the_next_probe(create: Create, python: FakeSdkPython) -> None:
+    wait = "while not os.path.exists(here + '/go'): time.sleep(0.01)"
+    check = create(f"{wait}\nanswer(error=f'from {{os.getpid()}}')\nopen(here + '/answered', 'w').close()")
+    await abandon_probe(check, python)
+    (python.directory / "go").touch()
+    await until((python.directory / "answered").exists)
     result = await probe(check)
-    assert (result.status, "late" in result.detail) == (FAIL, True), "the first answer of a new helper"
+    _, second = python.pids
+    assert (result.status, result.detail) == (FAIL, f"KV: from {second}")
 
 
 async def test_a_stopped_helper_is_killed(create: Create, python: FakeSdkPython) -> None:
     check = create("os.kill(os.getpid(), 19)")
-    with pytest.raises(asyncio.TimeoutError):
-        await probe(check, 0.5)
+    await abandon_probe(check, python)
     await asyncio.wait_for(check.close(), scale(30))
     assert python.has_ended
 
@@ -156,13 +168,13 @@ async def test_a_stopped_helper_is_killed(create: Create, python: FakeSdkPython)
 async def test_a_probe_that_is_cancelled_at_once_leaves_no_process(create: Create) -> None:
     check = create("answer()")
     with pytest.raises(asyncio.TimeoutError):
-        await probe(check, 0.0)
+        await asyncio.wait_for(check.probe(SUBJECT), 0.0)
     assert (await probe(check)).status is OK
 
 
 async def test_a_missing_interpreter_is_unknown(tmp_path: Path) -> None:
     check = create_check(str(tmp_path / "none"), tmp_path)
-    result = await check.probe(SUBJECT)
+    result = await probe(check)
     assert (result.status, f"{tmp_path}/none: No such file" in result.detail) == (UNKNOWN, True)
     await check.close()
 
@@ -171,7 +183,7 @@ async def test_a_helper_that_still_loads_the_sdk_is_unknown(create: Create, tmp_
     wait = "while not os.path.exists(here + '/loaded'): time.sleep(0.01)\nanswer(hello=True)"
     check = create("answer()", greeting=wait)
     for _ in range(2):
-        assert (await probe(check)).status is UNKNOWN
+        assert (await check.probe(SUBJECT)).status is UNKNOWN
     (tmp_path / "loaded").touch()
     assert (await probe(check)).status is OK
     assert len(FakeSdkPython(tmp_path).pids) == 1
