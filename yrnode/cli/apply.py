@@ -57,7 +57,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 1 if a node rejects the revision, which is the current one nevertheless."""
+    """Return 1 if a node rejects the revision, which is the current one nevertheless.
+
+    With `--rollout`, also if a target has failed with these settings before, so that a repeated job does not pass.
+    """
     if args.revision and (args.file or args.local):
         raise UsageError("yrnode apply: --revision cannot be combined with FILE or --local")
     if args.add_relay and (args.file or args.local or args.revision):
@@ -93,7 +96,8 @@ def run(args: argparse.Namespace) -> int:
     if args.rollout and not args.dry_run and not rejected:
         result["rollout"] = rollout.roll_out_pending(args, client)
     print_json(args, result)
-    return 1 if rejected else 0
+    has_skipped = "rollout" in result and result["rollout"]["skipped"]
+    return 1 if rejected or has_skipped else 0
 
 
 def _build_request(args: argparse.Namespace) -> dict[str, Any]:

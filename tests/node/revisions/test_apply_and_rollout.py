@@ -52,6 +52,9 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
         wait_for_generation(6, "--max-num-seqs 16")
         assert nodes.pids("etcd").items() <= pids.items()
         assert "skipping serve" in run_command(n0, "rollout", "--force")
+        repeated = run_command(n1, "apply", "--rollout", code=1)
+        assert "no change" in repeated
+        assert "skipping serve" in repeated
 
         run_command(n0, "apply", "--revision", "1", "--rollout")
         wait_for_generation(7, "--max-num-seqs 8")
