@@ -15,7 +15,7 @@ def evict_file(path: Path) -> None:
 
 
 def clear_file(path: Path, size: int) -> None:
-    """Make the file one hole. It is not resident until somebody reads it, even on a ramfs, which evicts nothing."""
+    """Replace the file with a sparse one. Its pages are not resident until they are read, even on a ramfs."""
     with open(path, "wb") as file:
         file.truncate(size)
 
