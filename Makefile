@@ -186,6 +186,10 @@ chat-model: $(VLLM)/hub/.done
 $(ASCEND)/%/.installed:
 	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(USABLE_PYTHON)
 
+# A lab is installed again when its pins change. A new release has none until its first installation.
+LAB_PINS := tests/tools/ascend_lab/requirements
+$(patsubst $(LAB_PINS)/%.txt,$(ASCEND)/%/.installed,$(wildcard $(LAB_PINS)/*.txt)): $(ASCEND)/%/.installed: $(LAB_PINS)/%.txt
+
 # The environment of the quick start. The tests install this checkout into it.
 $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 	$(PY) -m venv --clear $(@D)
