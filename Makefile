@@ -29,9 +29,11 @@ TEST_ENV = PYTHONDONTWRITEBYTECODE= MAKEFLAGS= YRNODE_TEST_PARTS=$(PARTS) YRNODE
 WITH_ROUTER = YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router
 WITH_VLLM = YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM)
 SUITE = $(TEST_ENV) $(PY) -m tests.ci $(JOBS:%=--jobs=%)
+# The last supported datasystem whose workers meet in etcd. Existing clusters keep it.
+ETCD_DATASYSTEM := 0.8.1
 # What tests with real stacks need. Large programs are installed only if a selected test needs them (tests/ci/suites.py).
 FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.done systemd-python $(VENV)/.packages \
-	$(ROUTER)/bin/vllm-router $(VENV)/quickstart/.installed chromium podman
+	$(ROUTER)/bin/vllm-router $(VENV)/quickstart/.installed $(VERSIONS)/datasystem-$(ETCD_DATASYSTEM)/.done chromium podman
 # They depend most on the standard library: processes, the CLI's help, and a real daemon with its relay.
 LATEST_PYTHON_TESTS := tests/process/test_*.py tests/cli/test_cli_help.py \
 	tests/node/test_read_ahead.py::test_files_are_opened_as_the_user_of_the_ranks \
@@ -155,6 +157,7 @@ LAST_RELEASE = $$($(PY) -c 'from tests.support.releases import LAST_RELEASE; pri
 # In the tests of upgrades, the last release deploys the wheels of its own lock.
 $(VENV)/wheels/.done: packaging/requirements/local.txt tests/support/releases.py | $(VENV)/.dev
 	$(DOWNLOAD_LOCKED) -r $<
+	$(PY) -m pip download -q --disable-pip-version-check -d $(@D) openyuanrong-datasystem==$(ETCD_DATASYSTEM)
 	$(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r $(<D)/base.txt
 	git show $(LAST_RELEASE):$(<D)/base.txt | $(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r /dev/stdin
 	@touch $@

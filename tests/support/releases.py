@@ -1,4 +1,4 @@
-"""Earlier releases of yrnode, built from the history of this repository."""
+"""Environments with an earlier release of yrnode, from the history of this repository, or of the datasystem."""
 
 import fcntl
 import re
@@ -17,7 +17,10 @@ FORMAT_1 = "1140e47"
 FORMAT_2 = "750b868"
 VERSION_0_6_0 = "e57ebd6b"
 LAST_RELEASE = VERSION_0_6_0
-_PROGRAMS = ("etcd", "etcdctl", "dscli")
+ETCD_DATASYSTEM = "0.8.1"
+"""The last supported datasystem whose workers meet in etcd. It is that of yrnode up to 0.7.0."""
+_PROGRAMS = ("etcd", "etcdctl")
+_PACKAGES = Path(sysconfig.get_path("purelib")).relative_to(sys.prefix)
 _SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"
 
 
@@ -31,18 +34,56 @@ def require_commit(commit):
 def build_release(commit):
     """Return the bin directory of an environment with this commit. Its source is in `source` beside that directory.
 
-    It is built once and without a network, because it uses the packages of the running environment.
+    Its stacks have `ETCD_DATASYSTEM`, if that is installed.
     """
     require_commit(commit)
-    home = Path(sys.prefix) / "releases" / commit
+    return _build_once(commit, ETCD_DATASYSTEM)
+
+
+def build_checkout(datasystem=ETCD_DATASYSTEM):
+    """Return the bin directory of an environment with this checkout and another release of the datasystem."""
+    if not (locate_datasystem(datasystem) / _PACKAGES).exists():
+        pytest.skip(f"needs: make .versions/datasystem-{datasystem}/.done")
+    return _build_once("", datasystem)
+
+
+def use_datasystem(datasystem=ETCD_DATASYSTEM):
+    """Return the changes of a cluster file that give its workers and its fake vLLM this release."""
+    programs = build_checkout(datasystem)
+    return {"bin.vllm": [programs / "python", "-m", "yrnode.fake_vllm"], "bin.dscli": programs / "dscli"}
+
+
+def locate_datasystem(release):
+    """Return the environment into which the Makefile installs this release, and nothing else."""
+    return ROOT / f".versions/datasystem-{release}"
+
+
+def _build_once(commit, datasystem):
+    """It needs no network, because it uses the other packages of the running environment."""
+    home = Path(sys.prefix) / "releases" / f"{commit or 'checkout'}-{datasystem}"
     home.parent.mkdir(exist_ok=True)
     with (home.parent / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (home / ".done").exists():
             shutil.rmtree(home, ignore_errors=True)
-            _install(commit, home)
+            _create_environment(home, home / "source" if commit else ROOT, locate_datasystem(datasystem))
+            if commit:
+                _install_commit(commit, home)
             (home / ".done").touch()
     return home / "bin"
+
+
+def _create_environment(home, source, datasystem):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
+    # Python reads no .pth files in a directory that is added this way, so it finds no other source of yrnode.
+    paths = (source, datasystem / _PACKAGES, sys.prefix / _PACKAGES)
+    (home / _PACKAGES / "release.pth").write_text("".join(f"{path}\n" for path in paths))
+    script = home / "bin/yrnode"
+    script.write_text(_SCRIPT.format(python=home / "bin/python"))
+    script.chmod(0o755)
+    (home / "bin/dscli").symlink_to(datasystem / "bin/dscli")
+    for name in _PROGRAMS:
+        (home / "bin" / name).symlink_to(Path(sys.prefix) / "bin" / name)
 
 
 def _write_metadata(source, packages):
@@ -53,24 +94,14 @@ def _write_metadata(source, packages):
     (packages / "yrnode.dist-info/METADATA").write_text("\n".join(lines))
 
 
-def _install(commit, home):
+def _install_commit(commit, home):
     source = home / "source"
-    python = home / "bin" / "python"
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
+    packages = home / _PACKAGES
     source.mkdir()
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-    # Python reads no .pth files in a directory that is added this way, so it does not find this checkout.
-    packages = Path(sysconfig.get_path("purelib"))
-    own_packages = home / packages.relative_to(sys.prefix)
-    (own_packages / "release.pth").write_text(f"{source}\n{packages}\n")
-    _write_metadata(source, own_packages)
+    _write_metadata(source, packages)
     if commit in (FORMAT_1, FORMAT_2):
-        shutil.copy(pidfd_functions.__file__, own_packages)
-        (own_packages / "pidfd.pth").write_text("import pidfd_functions; pidfd_functions.install()\n")
-    script = home / "bin" / "yrnode"
-    script.write_text(_SCRIPT.format(python=python))
-    script.chmod(0o755)
-    for name in _PROGRAMS:
-        (home / "bin" / name).symlink_to(Path(sys.prefix) / "bin" / name)
-    subprocess.run([python, "-m", "compileall", "-q", source / "yrnode"], check=True)
+        shutil.copy(pidfd_functions.__file__, packages)
+        (packages / "pidfd.pth").write_text("import pidfd_functions; pidfd_functions.install()\n")
+    subprocess.run([home / "bin/python", "-m", "compileall", "-q", source / "yrnode"], check=True)

@@ -2,14 +2,13 @@
 
 import contextlib
 import re
-import sys
 from functools import partial
 
 import pytest
 
 from tests.support.cluster_file import REMOVED
 from tests.support.node import manage
-from tests.support.releases import LAST_RELEASE
+from tests.support.releases import LAST_RELEASE, use_datasystem
 from tests.support.revisions import apply_changes, change_file, run_command
 from tests.support.routed_node import PROXY, VLLM_ROUTER, D, Node, P, connect_stages, running, split
 from tests.support.several_routers import SeveralRouters, get_other
@@ -18,7 +17,6 @@ from tests.upgrade.upgraded_node import UpgradedMachine, start_old_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 TO_RELAY = {"router.kind": "relay", "router.script": REMOVED}
-FIRST_DAY = {"router.relay": True, "bin.vllm": [sys.executable, "-m", "yrnode.fake_vllm"]}
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +24,8 @@ def nodes():
     """The tests share them, in their order. Their client never retries, and has open streams."""
     if not VLLM_ROUTER:
         pytest.skip("YRNODE_VLLM_ROUTER is not set")
-    with contextlib.closing(SeveralRouters(VLLM_ROUTER, FIRST_DAY, partial(UpgradedMachine, LAST_RELEASE))) as found:
+    first_day = {"router.relay": True, **use_datasystem()}
+    with contextlib.closing(SeveralRouters(VLLM_ROUTER, first_day, partial(UpgradedMachine, LAST_RELEASE))) as found:
         yield found
 
 

@@ -11,8 +11,8 @@ import urllib.request
 import pytest
 
 from tests.support.cluster_file import STORE, cluster_file, fake_group, free_everywhere
-from tests.support.node import BIN
 from tests.support.rank_client import ask, url
+from tests.support.releases import build_checkout
 from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY, routed_file
 from tests.support.steady_client import SteadyClient
@@ -76,7 +76,7 @@ def count_external_hits(node, rank):
 
 def run_new_commands(node):
     """The new package is installed before the daemon is replaced."""
-    old_program, node.program = node.program, BIN / "yrnode"
+    old_program, node.program = node.program, build_checkout() / "yrnode"
     for command in ("status", "cache", "incidents", "starts", "apply --dry-run", "rollout --dry-run"):
         run_command(node, *command.split())
     node.program = old_program

@@ -5,15 +5,13 @@ from __future__ import annotations
 import contextlib
 import re
 import signal
-import sys
 from functools import partial
 
 from tests.incidents.machines import Machine
 from tests.support import routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
-from tests.support.node import BIN
-from tests.support.releases import LAST_RELEASE, build_release
+from tests.support.releases import LAST_RELEASE, build_checkout, build_release, use_datasystem
 from tests.support.waiting import scale
 
 RELEASE_BEFORE_LAST = "75924cd1"
@@ -32,7 +30,7 @@ class UpgradedNode(routed_node.Node):
         pids = self.pids()
         self.process.send_signal(ending)
         self.process.wait(scale(60))
-        self.program = (build_release(to) if to else BIN) / "yrnode"
+        self.program = (build_release(to) if to else build_checkout()) / "yrnode"
         self.start()
         self.wait_for_etcd()
         assert self.pids() == pids
@@ -48,8 +46,8 @@ def start_old_cluster(file, nodes=1, release=LAST_RELEASE, spelled=""):
 
     `spelled`: further lines of the file, whose exact spelling matters.
     """
-    # Otherwise each daemon would take the Python beside it.
-    file = file.changed({"bin.vllm": [sys.executable, "-m", "yrnode.fake_vllm"]})
+    # Otherwise each daemon would take the programs beside it.
+    file = file.changed(use_datasystem())
     cluster = RunningCluster(f"{file}{spelled}", name_nodes(nodes), partial(UpgradedNode, release))
     try:
         cluster.start()

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import subprocess
-import sysconfig
 from pathlib import Path
 
 import psutil
@@ -16,6 +15,7 @@ from tests.support.cluster_file import REMOVED, node_file
 from tests.support.etcd import WHEEL_ETCD, enable_auth, start_etcds
 from tests.support.node import yrnode
 from tests.support.pages import ROOT
+from tests.support.releases import locate_datasystem, use_datasystem
 from tests.support.waiting import scale, until
 from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.store.etcd_member import EtcdMemberClient
@@ -28,18 +28,13 @@ NEW_ETCD = VERSIONS / "etcd/usr/bin/etcd"
 
 @pytest.mark.parametrize("version", ["0.6.3", "0.8.0", "0.8.1"])
 def test_the_datasystem_becomes_ready_and_stores_blocks(version):
-    venv = VERSIONS / f"datasystem-{version}"
-    # The fake vLLM gets the SDK of this environment, and everything else from that of the tests.
-    (site_packages,) = venv.glob("lib/*/site-packages")
-    (site_packages / "tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{ROOT}\n")
-    programs = {"vllm": [venv / "bin/python", "-m", "yrnode.fake_vllm"], "dscli": venv / "bin/dscli"}
-    with yrnode(node_file(cache=True, bin=programs).changed({"datasystem.args": REMOVED})) as node:
+    with yrnode(node_file(cache=True).changed({"datasystem.args": REMOVED, **use_datasystem(version)})) as node:
         node.wait_ready(180)
         for name in ("worker", "rank/serve/0"):
             process = psutil.Process(node.pids()[name])
             files = [m.path for p in (process, *process.children(recursive=True)) for m in p.memory_maps()]
             sdk = [Path(file) for file in files if "/yr/datasystem/" in file]
-            assert {file.is_relative_to(site_packages.resolve()) for file in sdk} == {True}
+            assert {file.is_relative_to(locate_datasystem(version).resolve()) for file in sdk} == {True}
         for command in ("verify", "kv-check"):
             done = node.cli(command, timeout=120)
             assert done.returncode == 0, done
