@@ -6,7 +6,7 @@ import pytest
 
 from tests.support import images
 from tests.support.images import BROKEN_IMAGE, IMAGE, LIMITS, NEW_IMAGE
-from tests.support.releases import VERSION_0_6_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import VENV, SshSite
 from tests.support.waiting import wait_until
 
@@ -170,10 +170,10 @@ def test_docker_returns_from_a_broken_image_and_from_a_good_one(site):
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_an_upgraded_container_keeps_its_unit(site, runtime):
-    node = ContainerNode(site, runtime, build_release(VERSION_0_6_0) / "yrnode")
+    node = ContainerNode(site, runtime, build_release(LAST_RELEASE) / "yrnode")
     unchanged = {"yrnode": f"{IMAGE} true no"}
     processes = node.identify_processes()
-    assert "upgrade yrnode 0.6.0" in site.deploy()
+    assert "upgrade yrnode 0.7.0" in site.deploy()
     assert node.host.show("ActiveState") == "active"
     assert (node.identify_processes(), node.list_containers()) == (processes, unchanged)
 

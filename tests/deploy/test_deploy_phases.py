@@ -43,7 +43,7 @@ def call_trial():
 
 
 def test_the_trial_has_all_warnings_of_the_deployment(pretend_hosts):
-    pretend_hosts(observe_site(EDIT, [{}, {SEED: 1}], version="0.6.0"))
+    pretend_hosts(observe_site(EDIT, [{}, {SEED: 1}], version="0.7.0"))
     done = call_yrnode("deploy", "cluster.yaml", "--dry-run", "-ojson")
     assert "plan for cluster c:\n  warning: cluster.yaml undoes revision 2" in done.stderr
     warnings = json.loads(done.stdout)["warnings"]

@@ -56,7 +56,7 @@ def observe_site(edits, history=({},), **of_each_node):
         ({}, {}, []),
         (EDIT, {"new_files": [Path("/etc/yrnode/cluster.yaml")]}, ["write cluster.yaml"]),
         ({}, {"new_programs": ["etcd", "dscli"]}, ["copy etcd, the datasystem"]),
-        ({}, {"needs_upgrade": True, "version": "0.6.0"}, [f"upgrade yrnode 0.6.0 to {__version__}"]),
+        ({}, {"needs_upgrade": True, "version": "0.7.0"}, [f"upgrade yrnode 0.7.0 to {__version__}"]),
         ({}, STOPPED | {"has_systemd": False}, [INSTALL, "start it in the background"]),
         ({}, STOPPED | {"container": ObservedContainer("i:1")}, [INSTALL, "start it in i:1"]),
         ({}, {"container": NEW_IMAGE}, ["replace it"]),

@@ -8,7 +8,7 @@ import pytest
 from tests.interface.described_json import list_violations
 from tests.support.cluster_file import REMOVED
 from tests.support.etcd import ETCD, WHEEL_ETCD
-from tests.support.releases import VERSION_0_6_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import MODEL, WITH_ETCD
 from tests.support.waiting import wait_until
 from yrnode import __version__
@@ -36,7 +36,7 @@ def test_a_killed_run_continues(site):
 def test_an_upgrade_keeps_the_ranks(site):
     by_hand, service = hosts = site.add_host(), site.add_host("systemd")
     write_file(site)
-    old = build_release(VERSION_0_6_0)
+    old = build_release(LAST_RELEASE)
     subprocess.run([old / "yrnode", "certs", "--config", site.file], check=True, capture_output=True)
     for name, host in site.hosts.items():
         for file in (site.dir / "ca" / name / "certs").iterdir():
@@ -51,9 +51,9 @@ def test_an_upgrade_keeps_the_ranks(site):
     service.run("yrnode", "stop", "on-npu2", "--yes")
     site.change({"nodes.npu1.ssh": "npu1"})
     output = site.deploy("--timeout=20s", code=1)
-    assert "you cannot downgrade to 0.6.0" in output
+    assert "you cannot downgrade to 0.7.0" in output
     assert "npu2: not healthy before its upgrade, so the upgrade was stopped" in output
-    assert [host.status()["version"] for host in hosts] == ["0.6.0"] * 2
+    assert [host.status()["version"] for host in hosts] == ["0.7.0"] * 2
 
     service.run("yrnode", "start", "on-npu2", "--yes")
     wait_until(lambda: service.status()["ready"])

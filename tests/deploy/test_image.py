@@ -13,7 +13,7 @@ from tests.support.images import (
     list_containers,
     needs_podman,
 )
-from tests.support.releases import VERSION_0_6_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import MODEL
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
@@ -44,10 +44,10 @@ def test_a_container_of_the_previous_release_keeps_its_options(site):
     build_image(host, "entry:1", ENTRY_POINT)
     site.write_file({"router": REMOVED})
     flags = [f"--image={IMAGE}", *(f"--container-option={word}" for word in (*LIMITS, "-v", "/templates:/t:ro"))]
-    site.deploy(*flags, program=build_release(VERSION_0_6_0) / "yrnode")
+    site.deploy(*flags, program=build_release(LAST_RELEASE) / "yrnode")
     host.sh("podman exec yrnode sh -c 'echo mine >/patch'")
     before = host.pids()
-    assert "upgrade yrnode 0.6.0" in site.deploy(*flags)
+    assert "upgrade yrnode 0.7.0" in site.deploy(*flags)
     assert (host.pids(), host.status()["config"]["images"]) == (before, {"npu1": IMAGE})
 
     first_file = site.read_file()

@@ -8,7 +8,7 @@ from tests.interface.described_json import list_violations
 from tests.support.cluster_file import REMOVED
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, LIMITS, add_podman, needs_podman
-from tests.support.releases import VERSION_0_6_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import WITH_ETCD
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -74,6 +74,6 @@ def test_a_host_that_the_previous_release_has_deployed(site):
     host = site.add_host("systemd")
     site.write_file({"router": REMOVED})
     before = take_inventory(host)
-    site.deploy(WITH_ETCD, program=build_release(VERSION_0_6_0) / "yrnode")
+    site.deploy(WITH_ETCD, program=build_release(LAST_RELEASE) / "yrnode")
     site.deploy("--remove", "--purge")
     assert list_changes(host, before) == set()

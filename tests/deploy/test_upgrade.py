@@ -13,7 +13,7 @@ from tests.support.cluster_file import REMOVED, STORE
 from tests.support.etcd import ETCD
 from tests.support.images import IMAGE, LIMITS, add_podman, list_containers, needs_podman
 from tests.support.node import open_url
-from tests.support.releases import FORMAT_2, VERSION_0_6_0, build_release
+from tests.support.releases import FORMAT_2, LAST_RELEASE, build_release
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
 from tests.support.vllm import read_external_hits
 from tests.support.waiting import scale, wait_until
@@ -28,7 +28,7 @@ PROMPT_WORDS = 2000
 
 
 def deploy_previous_release(site, *words):
-    site.deploy(*words, program=build_release(VERSION_0_6_0) / "yrnode")
+    site.deploy(*words, program=build_release(LAST_RELEASE) / "yrnode")
 
 
 def list_versions(hosts):
@@ -120,7 +120,7 @@ def test_three_containers_are_upgraded_under_traffic_while_a_rank_is_killed(site
     assert [list_containers(host) for host in hosts] == [{"yrnode": f"{IMAGE} true always"}] * 3
     with site.unchanged():
         assert "the hosts have this file and this yrnode" in site.deploy()
-        refusal = site.deploy(program=build_release(VERSION_0_6_0) / "yrnode", code=1)
+        refusal = site.deploy(program=build_release(LAST_RELEASE) / "yrnode", code=1)
     assert f"deploy with {__version__} or later" in refusal
 
 

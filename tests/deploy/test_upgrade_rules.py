@@ -21,7 +21,7 @@ from yrnode.model.versions import parse_version
 
 OLD = PREVIOUS_RELEASE
 NEW = __version__
-TOO_OLD = f"it runs yrnode 0.5.0, .* only from {OLD}; deploy with {OLD} first, or stop yrnode on all hosts"
+TOO_OLD = f"it runs yrnode 0.6.0, .* only from {OLD}; deploy with {OLD} first, or stop yrnode on all hosts"
 TOO_NEW = f"it has yrnode 99.0.0, and a downgrade to {NEW} is not possible; deploy with 99.0.0 or later"
 
 
@@ -30,7 +30,7 @@ def test_the_previous_release_is_the_one_before_this():
     assert parse_version(OLD) == (major, minor - 1, 0)
 
 
-@pytest.mark.parametrize(("version", "problem"), [("0.5.0", TOO_OLD), ("99.0.0", TOO_NEW)])
+@pytest.mark.parametrize(("version", "problem"), [("0.6.0", TOO_OLD), ("99.0.0", TOO_NEW)])
 def test_a_daemon_is_refused_before_any_other_key_of_its_status_is_read(version, problem):
     node = create_node("a", version)
     node.request_daemon = lambda _: {"version": version}
@@ -39,7 +39,7 @@ def test_a_daemon_is_refused_before_any_other_key_of_its_status_is_read(version,
     assert create_site({}, version).leave_out({"c": "it has failed"}) == {"c": "it has failed"}
 
 
-@pytest.mark.parametrize("version", ["", "0.1.0", "0.5.0", OLD])
+@pytest.mark.parametrize("version", ["", "0.1.0", "0.6.0", OLD])
 def test_a_stopped_host_may_have_any_earlier_version(version):
     assert build_plan(observe_site({}, version=version, **STOPPED), is_unattended=True).has_work
 
@@ -55,7 +55,7 @@ def test_a_stopped_host_is_not_downgraded():
         (OLD, {}, ""),
         (NEW, EDIT, ""),
         (OLD, EDIT, f"it would keep yrnode {OLD}, .* stop yrnode there, or power it off"),
-        ("0.5.0", {}, TOO_OLD),
+        ("0.6.0", {}, TOO_OLD),
         ("99.0.0", {}, TOO_NEW),
     ],
 )

@@ -9,7 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.support.pages import ROOT, list_anchors, list_links, list_pages
-from tests.support.releases import LAST_RELEASE, require_commit
+from tests.support.releases import LAST_RELEASE, VERSION_0_6_0, require_commit
 
 PAGES = list_pages()
 
@@ -51,7 +51,7 @@ def test_the_index_has_every_page_of_the_manual():
     assert linked | {manual / "index.md"} == {*manual.rglob("*.md"), manual / "../CHANGELOG.md"}
 
 
-@pytest.mark.parametrize("commit", ["2ac813c2", "b66a8e4d", "75924cd1", LAST_RELEASE])
+@pytest.mark.parametrize("commit", ["2ac813c2", "b66a8e4d", "75924cd1", VERSION_0_6_0, LAST_RELEASE])
 def test_each_page_of_a_released_site_exists_or_is_redirected(commit):
     """The releases since 0.3.0 have a site. The build of the site checks the targets of the redirects."""
     require_commit(commit)
@@ -59,5 +59,5 @@ def test_each_page_of_a_released_site_exists_or_is_redirected(commit):
     removed = {name for name in files.split() if name.endswith(".md") and not (ROOT / "docs" / name).exists()}
     plugins = YAML(typ="safe").load(ROOT / "mkdocs.yml")["plugins"]
     [redirects] = (plugin["redirects"]["redirect_maps"] for plugin in plugins if "redirects" in plugin)
-    assert removed
+    assert "index.md" in files.split()
     assert removed <= set(redirects)

@@ -22,11 +22,13 @@ from yrnode.model.cache_breaker import BreakerReport, CallCounts
 from yrnode.model.facts import StartTimes
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import Tier
+from yrnode.model.npu import Npu, NpuSample
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.standby import StandbyState, StandbyStatus
 from yrnode.model.traffic import RelayCounts, RelayUsage
 from yrnode.node.daemon.daemon_feature import FeatureSet
+from yrnode.relay.protocol.token_usage import UsageRow
 from yrnode.telemetry.metrics import Metrics
 
 
@@ -37,6 +39,7 @@ def list_snapshots():
         node_checks={"log_dir": BAD},
         standbys={R0: StandbyStatus(next(iter(StandbyState)), 7, 1024)},
         resources=(ResourceUse(Resource.HOST_TASKS, 10, 100, "the host"),),
+        npus=NpuSample((Npu(0, "910B", "OK", 512, 1024),), 990.0),
         relay_counts=RelayCounts(),
         relay_usage=(RelayUsage(1024, 1.5, {"too_many_bytes": 1}),),
         dropped_access_lines={"flood": 0, "disk": 1},
@@ -65,5 +68,6 @@ async def _scrape(state, certificate):
     metrics.observe_restarts([RestartStep("ready", 1.0, "serve")], state)
     for count in (1, 2):
         metrics.cache_history.add_sample(R0, "r1", CacheCounts(8 * count, count, 4 * count, count), 990.0 + count)
-    metrics.observe_relay([create_report(create_stream())])
+    usage = UsageRow("team", "m", [2, 8, 4, 11, 0, 1, 0])
+    metrics.observe_relay([create_report(create_stream()) | {"usage": [usage]}])
     return metrics.render().decode()

@@ -8,9 +8,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from docs.reference import PARTS
 from tests.interface.full_scrape import scrape_all_metrics
 from tests.support.pages import ROOT
-from tests.support.releases import VERSION_0_6_0, require_commit
+from tests.support.releases import LAST_RELEASE, require_commit
 
-REMOVED = {"key Versions.reached_at": "`versions.reached_at`", "key Finding.command": "`checks[].command`"}
+REMOVED: dict[str, str] = {}
 """The intended removals, each with its spelling under "Removed names" in the change log."""
 PAGES = ("commands.md", "api.md", "metrics.md")
 _CODE = re.compile(r"`([^`]+)`")
@@ -19,8 +19,8 @@ _TYPE_LINK = re.compile(r"\[(\w+)\]\(#")
 
 def read_released_parts():
     """Return the generated parts of that release's pages, by name."""
-    require_commit(VERSION_0_6_0)
-    argv = ["git", "show", *(f"{VERSION_0_6_0}:docs/reference/{page}" for page in PAGES)]
+    require_commit(LAST_RELEASE)
+    argv = ["git", "show", *(f"{LAST_RELEASE}:docs/reference/{page}" for page in PAGES)]
     text = subprocess.check_output(argv, cwd=ROOT, encoding="utf-8")
     return dict(re.findall(r"<!-- ([a-z-]+): begin -->(.*?)<!-- \1: end -->", text, re.DOTALL))
 

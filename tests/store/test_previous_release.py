@@ -4,21 +4,18 @@ import json
 import subprocess
 from dataclasses import replace
 
-from tests.node.test_values_fuzz import KEYS, RECORD
+from tests.node.test_values_fuzz import RECORD
 from tests.policy.snapshots import RANKS, record, serve
 from tests.policy.test_policy_group import clean, decide
 from tests.programs.conftest import CALLER, by_name
-from tests.support.releases import LAST_RELEASE, build_release
+from tests.support.releases import LAST_RELEASE, VERSION_0_6_0, build_release
 from yrnode.config.load import load_cluster
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
+from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
-from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem
-from yrnode.policy.cluster.node_faults import read_faults
+from yrnode.model.incident import NodeHealth, NodeTime, Problem
 from yrnode.programs import specs
 from yrnode.store import codec
-from yrnode.store.cluster import apply_events
-from yrnode.store.operations import KeyEvent, KeyValue
 from yrnode.telemetry.event_file import parse_event
 
 FILE = """
@@ -40,9 +37,9 @@ from yrnode.store.codec import decode_as, encode
 """
 
 
-def run_previous_release(code, *lines):
+def run_previous_release(code, *lines, release=LAST_RELEASE):
     """Return the lines that the code prints. It reads the given ones with `input`."""
-    argv = [build_release(LAST_RELEASE) / "python", "-I", "-c", IMPORTS + code]
+    argv = [build_release(release) / "python", "-I", "-c", IMPORTS + code]
     return subprocess.run(argv, input=b"\n".join(lines), stdout=subprocess.PIPE, check=True).stdout.splitlines()
 
 
@@ -55,7 +52,7 @@ from yrnode.config.load import load_cluster
 from yrnode.programs import specs
 record = decode_as(GroupRecord, input().encode())
 host = specs.create_host(load_cluster(input()), "n0", json.loads(input()))
-ranks = (spec.select_command(record.started_as) for spec in specs.build_specs(host) if spec.group)
+ranks = (spec for spec in specs.build_specs(host) if spec.group)
 print(json.dumps({spec.name: (spec.argv, spec.env) for spec in ranks}))
 """
     (commands,) = run_previous_release(code, codec.encode(start[1]), bytes(path), json.dumps(CALLER).encode())
@@ -77,7 +74,7 @@ for problem in node.health.problems:
     assert lines == [f"{reason.value} {reason.value}".encode() for reason in Reason]
 
 
-def test_the_real_names_beside_the_substitutes_of_the_previous_release_are_read():
+def test_the_real_names_beside_the_substitutes_that_earlier_releases_have_stored_are_read():
     collapse = Cause(Reason.MODEL_COLLAPSED, "gives wrong answers")
     written = replace(RECORD, cause=collapse, incident=replace(RECORD.incident, culprits=(collapse,)))
     code = """
@@ -87,22 +84,9 @@ print(encode(decode_as(GroupRecord, input().encode())).decode())
 event = Event(1, 1.7e9, "yrnode", EventType.VERSION_REACHED, Reason.ASLEEP.value, "text")
 print(format_event_line(event, for_first_version=True).decode(), end="")
 """
-    value, line = run_previous_release(code, codec.encode(written))
+    value, line = run_previous_release(code, codec.encode(written), release=VERSION_0_6_0)
     assert value.count(b'"exact_reason":"model-collapsed"') == 2
     assert codec.decode_as(GroupRecord, value) == codec.load_record(GroupRecord, json.loads(value)) == written
     assert b"exact_type" in line
     event = parse_event(line)
     assert (event.format_line(), event.reason) == ("yrnode version-reached: text", "asleep")
-
-
-def test_a_new_node_and_the_cluster_version_of_the_previous_release_are_no_damage():
-    code = """
-from yrnode.model.versions import ClusterVersion
-print(encode(NodeRegistration("i", start_command="")).decode())
-print(encode(ClusterVersion("0.6.0", 1.7e9)).decode())
-"""
-    values = dict(zip((KEYS.node("n1"), KEYS.root + "version"), run_previous_release(code), strict=True))
-    events = [KeyEvent(key, 9, KeyValue(key, value, 1, 9, 1)) for key, value in values.items()]
-    state = apply_events(ClusterState(), events, KEYS, KnownNames(nodes=frozenset({"n1"})))
-    assert (state.invalid_values, state.newer_values) == ({}, {})
-    assert read_faults(state.nodes["n1"].health) == NodeFaults()

@@ -16,7 +16,8 @@ from tests.support.pages import ROOT
 FORMAT_1 = "1140e47"
 FORMAT_2 = "750b868"
 VERSION_0_6_0 = "e57ebd6b"
-LAST_RELEASE = VERSION_0_6_0
+VERSION_0_7_0 = "9f3345be"
+LAST_RELEASE = VERSION_0_7_0
 ETCD_DATASYSTEM = "0.8.1"
 """The last supported datasystem whose workers meet in etcd. It is that of yrnode up to 0.7.0."""
 _PROGRAMS = ("etcd", "etcdctl")

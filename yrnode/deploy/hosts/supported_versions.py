@@ -3,7 +3,7 @@
 from yrnode import __version__
 from yrnode.model.versions import is_before
 
-PREVIOUS_RELEASE = "0.6.0"
+PREVIOUS_RELEASE = "0.7.0"
 """The oldest version whose daemon may run beside this one."""
 
 
