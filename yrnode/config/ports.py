@@ -7,6 +7,7 @@ from functools import partial
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import get_rank_settings
 from yrnode.config.cluster import Cluster
+from yrnode.config.fields import Model
 from yrnode.config.group import FIRST_MOONCAKE, Group, Mooncake
 from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath, KeyProblem, format_key_path
@@ -14,6 +15,8 @@ from yrnode.config.yaml import KeyPath, KeyProblem, format_key_path
 LAST_PORT = 65535
 FIRST_MOONCAKE_PORT = 20000
 PEER_API = "yrnode's peer API"
+COORDINATOR = "the datasystem's coordinator"
+"""Only datasystem 0.10 and later have it, and the cluster file does not show the release."""
 _INNER_ROUTER = "the router behind the relay"
 
 
@@ -40,6 +43,12 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     def add(first: int, what: str, *path: str | int) -> None:
         uses.append(PortUsage(first, first, what, path))
 
+    def add_optional(part: Model, key: str, what: str, *path: str) -> None:
+        """Add a port that a node may not need, so that a file may use its default for something else."""
+        port = getattr(part, key)
+        if key in part.model_fields_set or not any(use.first <= port <= use.last for use in uses):
+            add(port, what, *path, key)
+
     # HCCL comes first, because an overlap is reported at the later one: HCCL's ports often have no key.
     for name in layout.list_node_groups(cluster, node):
         if ports := find_hccl_ports(cluster, name, node):
@@ -63,11 +72,11 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     for name, service in layout.list_node_services(cluster, node).items():
         if service.port:
             add(service.port, f"service {name}", "services", name, "check")
-    # A file may use the default port for something else.
-    is_free = not any(use.first <= api.peer_port <= use.last for use in uses)
     has_peer_api = cluster.etcd.tls and cluster.etcd.tls.cert and not cluster.has_own_certificates
-    if has_peer_api and (is_free or "peer_port" in api.model_fields_set):
-        add(api.peer_port, PEER_API, *api_path, "peer_port")
+    if has_peer_api:
+        add_optional(api, "peer_port", PEER_API, *api_path)
+    if node in layout.list_coordinator_nodes(cluster):
+        add_optional(cluster.datasystem, "coordinator_port", COORDINATOR, "datasystem")
     return uses
 
 

@@ -9,7 +9,13 @@ from itertools import pairwise
 from yrnode.config.cluster import Cluster
 from yrnode.config.hccl import BASE_PORT
 from yrnode.config.local_node import Interfaces, list_interfaces
-from yrnode.config.ports import PortUsage, find_possible_overlaps, get_random_mooncake_ports, list_node_ports
+from yrnode.config.ports import (
+    COORDINATOR,
+    PortUsage,
+    find_possible_overlaps,
+    get_random_mooncake_ports,
+    list_node_ports,
+)
 from yrnode.config.yaml import format_key_path
 from yrnode.model.check_params import TimingParams
 from yrnode.model.spec import NIC_PLACEHOLDER
@@ -80,7 +86,10 @@ def check_mooncake_ports(context: PreflightContext) -> list[Finding]:
     # A container may have only some devices of the host, so the highest number counts.
     used = (device for spec in context.specs for device in spec.device_shares)
     highest = max([0, *used, *create_driver(context).list_devices()])
-    return [_evaluate_mooncake_ports(list_node_ports(context.host.cluster, context.host.node), highest)]
+    usages = list_node_ports(context.host.cluster, context.host.node)
+    if not context.select_specs("coordinator"):
+        usages = [usage for usage in usages if usage.what != COORDINATOR]
+    return [_evaluate_mooncake_ports(usages, highest)]
 
 
 def _evaluate_mooncake_ports(usages: Iterable[PortUsage], highest_device: int) -> Finding:
