@@ -2,8 +2,19 @@
 # Without PYTHON, one is searched, and only when an environment has to be created.
 PYTHON ?=
 require_path = $(if $(filter /%,$(firstword $(1))),"$(1)",$(error $(1)))
-USABLE_PYTHON = $(call require_path,$(shell packaging/tools/find_python.sh "$(PYTHON)"))
+find_python = $(call require_path,$(shell packaging/tools/find_python.sh "$(PYTHON)" $(1)))
+# The last supported datasystem whose workers meet in etcd. Existing clusters keep it.
+ETCD_DATASYSTEM := 0.8.1
+# The wheels of later ones need glibc 2.35.
+IS_OLD_GLIBC = $(filter 2.2% 2.30 2.31 2.32 2.33 2.34,$(shell getconf GNU_LIBC_VERSION 2>/dev/null))
+# The tests, the labs and the real model prefer the Python of vllm-ascend's image.
+USABLE_PYTHON = $(call find_python,3.11 3.12 3.10 3.13 3.15 3.14)
+# The demo prefers the newest one that has the datasystem.
+DEMO_PYTHON = $(call find_python,$(if $(IS_OLD_GLIBC),,3.13) 3.12 3.11 3.10 3.15 3.14 3.13)
 VENV := .venv
+DEMO := $(VENV)/demo
+# Until another target creates an environment in .venv, these lead to that of the demo.
+DEMO_LINKS := bin lib pyvenv.cfg
 PY := $(VENV)/bin/python
 VLLM := .vllm
 ASCEND := .ascend
@@ -29,8 +40,6 @@ TEST_ENV = PYTHONDONTWRITEBYTECODE= MAKEFLAGS= YRNODE_TEST_PARTS=$(PARTS) YRNODE
 WITH_ROUTER = YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router
 WITH_VLLM = YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM)
 SUITE = $(TEST_ENV) $(PY) -m tests.ci $(JOBS:%=--jobs=%)
-# The last supported datasystem whose workers meet in etcd. Existing clusters keep it.
-ETCD_DATASYSTEM := 0.8.1
 # What tests with real stacks need. Large programs are installed only if a selected test needs them (tests/ci/suites.py).
 FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.done systemd-python $(VENV)/.packages \
 	$(ROUTER)/bin/vllm-router $(VENV)/quickstart/.installed $(VERSIONS)/datasystem-$(ETCD_DATASYSTEM)/.done chromium podman
@@ -38,16 +47,24 @@ FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.don
 LATEST_PYTHON_TESTS := tests/process/test_*.py tests/cli/test_cli_help.py \
 	tests/node/test_read_ahead.py::test_files_are_opened_as_the_user_of_the_ranks \
 	tests/relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon
-OTHER_VERSIONS := datasystem-0.6.3 datasystem-0.8.0 datasystem-0.8.1 conda-3.10 conda-3.12 conda-3.13 etcd
+OTHER_VERSIONS := datasystem-0.6.3 datasystem-0.8.0 datasystem-0.8.1 conda-3.10 conda-3.12 conda-3.13 conda-3.14 etcd
 
+# Filters of a lock. A marker cannot name glibc, so the first one selects the earlier datasystem for every Python.
+SELECT_ETCD_DATASYSTEM = sed -e "/^openyuanrong-datasystem==/s/;.*'/; python_version < '0'/" \
+	-e "/^openyuanrong-datasystem==$(ETCD_DATASYSTEM) /s/'0'/'3.13'/"
+SELECT_DATASYSTEM = $(if $(IS_OLD_GLIBC),$(SELECT_ETCD_DATASYSTEM),cat)
+
+# Installs a lock and yrnode into the directory of the target. The second argument names the variable with its Python.
 # The output goes to stderr, so that stdout has only the output of the command itself.
 # Python files are compiled even if PYTHONDONTWRITEBYTECODE is set. Otherwise every start would compile them again.
 define install
-	@echo "installing the dependencies into $(VENV); this takes about a minute" 1>&2
-	@$(if $(wildcard $(VENV)/bin/pip),,$(USABLE_PYTHON) -m venv $(VENV) 1>&2)
-	@$(PY) -m pip install -q --disable-pip-version-check --require-hashes -r packaging/requirements/$(1).txt 1>&2
-	@$(PY) -m pip install -q --disable-pip-version-check --no-deps --no-build-isolation -e . 1>&2
-	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m compileall -q yrnode 1>&2
+	@echo "installing the dependencies into $(@D); this takes about a minute" 1>&2
+	@if [ -L $(@D)/bin ]; then rm $(DEMO_LINKS:%=$(@D)/%); fi
+	@$(if $(shell [ ! -L $(@D)/bin ] && command -v $(@D)/bin/pip),,$($(or $(2),USABLE_PYTHON)) -m venv $(@D) 1>&2)
+	@$(SELECT_DATASYSTEM) packaging/requirements/$(1).txt | \
+		$(@D)/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r /dev/stdin 1>&2
+	@$(@D)/bin/python -m pip install -q --disable-pip-version-check --no-deps --no-build-isolation -e . 1>&2
+	@env -u PYTHONDONTWRITEBYTECODE $(@D)/bin/python -m compileall -q yrnode 1>&2
 	@touch $@
 endef
 
@@ -56,10 +73,11 @@ endef
 .PHONY: etcd parts systemd-python chromium podman docker qemu
 .PHONY: vllm-lab chat-model arm-package other-versions coding-agents mooncake
 .PHONY: bench outages week
-demo: $(VENV)/.demo etcd
-	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
+demo: $(DEMO)/.local etcd
+	@[ -e $(VENV)/bin ] || ln -s $(DEMO_LINKS:%=demo/%) $(VENV)
+	@$(DEMO)/bin/yrnode demo $(or $(ARGS),--relay)
 
-demo-model: $(VENV)/.demo etcd
+demo-model: $(VENV)/.local etcd
 	@$(PY) packaging/tools/cpu_vllm.py demo $(VLLM) $(ARGS)
 
 test: $(VENV)/.dev
@@ -113,7 +131,10 @@ qemu:
 	@{ command -v qemu-system-aarch64 && command -v cpio && command -v debugfs; } >/dev/null || \
 		{ apt-get -qq update && apt-get -qq -y --no-install-recommends install qemu-system-arm cpio e2fsprogs; } >/dev/null
 
-$(VENV)/.demo: packaging/requirements/local.txt pyproject.toml
+$(DEMO)/.local: packaging/requirements/local.txt pyproject.toml
+	$(call install,local,DEMO_PYTHON)
+
+$(VENV)/.local: packaging/requirements/local.txt pyproject.toml
 	$(call install,local)
 
 $(VENV)/.dev: packaging/requirements/dev.txt pyproject.toml
@@ -157,7 +178,7 @@ LAST_RELEASE = $$($(PY) -c 'from tests.support.releases import LAST_RELEASE; pri
 # In the tests of upgrades, the last release deploys the wheels of its own lock.
 $(VENV)/wheels/.done: packaging/requirements/local.txt tests/support/releases.py | $(VENV)/.dev
 	$(DOWNLOAD_LOCKED) -r $<
-	$(PY) -m pip download -q --disable-pip-version-check -d $(@D) openyuanrong-datasystem==$(ETCD_DATASYSTEM)
+	$(SELECT_ETCD_DATASYSTEM) $< | $(DOWNLOAD_LOCKED) -r /dev/stdin
 	$(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r $(<D)/base.txt
 	git show $(LAST_RELEASE):$(<D)/base.txt | $(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r /dev/stdin
 	@touch $@

@@ -2,6 +2,7 @@
 # one rank of 8 NPUs. Mooncake transfers KV blocks from prefill to decode, and the datasystem stores them.
 # The settings follow the guide GLM5.2-W4A8C8-1M-yuanrong-pd.md in the GitHub repository yangsonglin13/vllm-ascend. It
 # uses the image v0.23.0rc1 with its patch for multi-buffer APIs, and datasystem 0.9.2 from that project's release page.
+# Its flags rpc_thread_num and enable_worker_worker_batch_get are left out, because datasystem 0.10 rejects them.
 # Remote H2D needs HDK 25.5.0 or later, and huge pages on each machine. For 400GB: sysctl vm.nr_hugepages=204800
 # For vllm-ascend 0.23.0.post1.
 # Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
@@ -26,8 +27,8 @@ etcd:
 # change: shared_memory must fit into the huge pages of each machine, and numa must name its NUMA nodes
 datasystem: {shared_memory: 400GB, huge_pages: true, numa: {interleave: 0-7}, remote_h2d: [0, 1, 2, 3, 4, 5, 6, 7],
   node_timeout: 300s, node_dead_timeout: 600s, start_timeout: 600s,
-  args: {shared_memory_populate: true, enable_fallocate: false, enable_worker_worker_batch_get: true,
-         rpc_thread_num: 64, oc_thread_num: 64, sc_regular_socket_num: 0, sc_stream_socket_num: 0}}
+  args: {shared_memory_populate: true, enable_fallocate: false, oc_thread_num: 64,
+         sc_regular_socket_num: 0, sc_stream_socket_num: 0}}
 
 groups:
   prefill: &prefill

@@ -12,7 +12,7 @@ bin:
   vllm: [python, -E, -m, yrnode.fake_vllm]  # the fake vLLM; remove this line to use the real one
 
 etcd: {client_port: 23579, peer_port: 23580}
-datasystem: {port: 24881, shared_memory: 512MB}
+datasystem: {port: 24881, coordinator_port: 24882, shared_memory: 512MB}
 
 services:
   redis:                                    # its component is service/redis

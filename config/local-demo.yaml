@@ -1,4 +1,4 @@
-# A demo on one machine: etcd, the datasystem worker, and two ranks of a fake vLLM, which needs no NPU and no model.
+# A demo on one machine: etcd, the datasystem, and two ranks of a fake vLLM, which needs no NPU and no model.
 #   yrnode run --config config/local-demo.yaml
 # For vllm-ascend 0.23.0.post1 and 0.26.0rc1, in place of the fake.
 # All its files are in state/, run/ and log/ beside this file.
@@ -19,6 +19,7 @@ etcd:
 
 datasystem:
   port: 24881                       # default: 18481
+  coordinator_port: 24882           # for datasystem 0.10; default: 31511
   shared_memory: 512MB              # KV cache of each node; use hundreds of GB for a real model
   node_timeout: 5s                  # a worker without a heartbeat for this time counts as lost; default: 30s
   node_dead_timeout: 10s            # then the other workers remove it; default: 60s

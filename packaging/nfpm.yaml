@@ -11,7 +11,7 @@ maintainer: The yrnode authors
 license: Apache-2.0
 description: |
   Run LLM serving with vLLM and the openYuanrong datasystem
-  One daemon per node starts etcd, the datasystem worker, the vLLM ranks and the router in order, checks them
+  One daemon per node starts etcd, the datasystem, the vLLM ranks and the router in order, checks them
   continually, and restarts what has failed.
 depends:
   - python3

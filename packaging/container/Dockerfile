@@ -11,7 +11,8 @@ FROM ${ETCD} AS etcd
 
 FROM ${BASE}
 # Installed beside vLLM, because the KV connector and the worker must have the same version.
-ARG DATASYSTEM=openyuanrong-datasystem==0.8.1
+# For an existing cluster, name its release, because they cannot be mixed. Python 3.10 and glibc 2.34 get 0.8.1.
+ARG DATASYSTEM="openyuanrong-datasystem>=0.8.1,!=0.9.*,<=0.10.1"
 RUN python3 -m pip install --no-cache-dir "${DATASYSTEM}"
 COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/etcdutl /usr/local/bin/
 # A separate virtual environment, so that vLLM's packages do not change.

@@ -25,7 +25,7 @@ from tests.support.waiting import scale, wait_until
 from yrnode.cli import demo as demo_command
 from yrnode.cli.client import DaemonClient
 from yrnode.config.load import load_cluster
-from yrnode.demo.stack import DemoStack
+from yrnode.demo.stack import DemoStack, format_installation
 from yrnode.process import process_table
 
 
@@ -72,9 +72,10 @@ def test_the_healthy_demo_shows_no_problem() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.heavy
 def test_demos_of_one_and_two_nodes_at_the_same_time_verify_their_stacks_and_remove_them() -> None:
+    first = ("etcd", "coordinator", "worker", "rank/serve/0")
     components = {
-        (): {"etcd", "worker", "rank/serve/0", "rank/serve/1"},
-        ("--nodes", "2"): {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n1 worker", "n1 rank/serve/1"},
+        (): {*first, "rank/serve/1"},
+        ("--nodes", "2"): {*(f"n0 {name}" for name in first), "n1 worker", "n1 rank/serve/1"},
     }
     with ThreadPoolExecutor() as pool:
         demos = {args: pool.submit(run_once, *args) for args in components}
@@ -153,14 +154,21 @@ def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"nodes": 2}, {"has_relay": True}])
-def test_without_dscli_the_cache_is_left_out(monkeypatch, options) -> None:
-    monkeypatch.setattr("yrnode.demo.stack.list_programs", lambda name: [] if name == "dscli" else [name])
+def test_the_cache_is_left_out_if_only_another_environment_has_dscli(monkeypatch, tmp_path, options) -> None:
+    (tmp_path / "dscli").touch(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr("yrnode.demo.stack.DATASYSTEM", "not-installed")
     stack = DemoStack(**options)
     try:
         assert not load_cluster(stack.config).datasystem.enabled
         assert "dscli is missing" in stack.notes[0]
     finally:
         stack.remove()
+
+
+def test_the_advice_lets_pip_choose_among_the_supported_releases(monkeypatch) -> None:
+    monkeypatch.setattr("importlib.metadata.requires", lambda _: ["absent==0.8.1", "absent==0.10.1", "other==1"])
+    assert format_installation("absent", "python") == "python -m pip install 'absent<=0.10.1'"
 
 
 def test_flags_without_a_model_are_rejected() -> None:

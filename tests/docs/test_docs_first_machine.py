@@ -112,7 +112,7 @@ def test_the_tutorial_serves_is_scraped_and_recovers(host):
     _, responses = run_step(host, "3.")
     assert host.systemctl("is-enabled", "yrnode") == "enabled"
     assert '"completion_tokens"' in responses
-    assert set(host.pids()) == {"etcd", "worker", "rank/serve/0", "router"}
+    assert set(host.pids()) == {"etcd", "coordinator", "worker", "rank/serve/0", "router"}
 
     [metrics] = run_step(host, "4.")
     assert re.search(r'(?m)^yrnode_component_ready\{.*component="rank/serve/0".*\} 1', metrics)

@@ -152,6 +152,8 @@ class Machine:
         (programs / "vllm").chmod(0o755)
         self._env = {"PATH": f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": str(directory), "LANG": "C.UTF-8"}
         self._env |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(BIN.parent / "wheels")}
+        # The wheels are for this Python.
+        self._env["PYTHON"] = "python3"
         # The tutorial takes the newest demo there, and /tmp has those of other tests.
         self._env["TMPDIR"] = "/run"
         argv = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", SET_UP]

@@ -1,5 +1,6 @@
 """`make demo` and `make test` find a usable Python, or say in one line what is missing."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import pytest
 
 from tests.support.pages import ROOT
 from tests.support.waiting import scale
+from yrnode.deploy.ssh.wheels import Platform, parse_pins
 
 # This interpreter with another version, and without some modules.
 PYTHON = """#!{executable} -I
@@ -22,6 +24,10 @@ BROKEN_SHIM = "#!/bin/sh\necho 'pyenv: python3.11: command not found' >&2\nexit 
 
 def python(minor, *missing):
     return PYTHON.format(executable=sys.executable, version=(3, minor, 0), missing=missing)
+
+
+def getconf(glibc):
+    return {"my bin/getconf": f"#!/bin/sh\necho glibc {glibc}\n"}
 
 
 def run_make(host, programs, *arguments):
@@ -47,11 +53,11 @@ def run_make(host, programs, *arguments):
     [
         ("my bin/python3", 10, {}),
         ("my bin/python", 12, {"my bin/python3": python(9)}),
-        ("my bin/python3.12", 12, {"my bin/python3": python(13)}),
+        ("my bin/python3.12", 12, {"my bin/python3": python(14)}),
         ("my bin/python3.11", 11, {"shims/python3.11": BROKEN_SHIM}),
         ("my bin/python3.10", 10, {"my bin/python3.11": python(11, "ensurepip")}),
-        ("miniconda3/envs/a/bin/python3.10", 10, {"miniconda3/bin/python3": python(13)}),
-        ("opt/conda/bin/python3.12", 12, {"my bin/python3": python(13)}),
+        ("miniconda3/envs/a/bin/python3.10", 10, {"miniconda3/bin/python3": python(14)}),
+        ("opt/conda/bin/python3.12", 12, {"my bin/python3": python(14)}),
         (".pyenv/versions/3.11.7/bin/python3.11", 11, {"shims/python3": BROKEN_SHIM}),
         (".pyenv/versions/3.12.1/bin/python3.12", 12, {"my bin/python3.15": python(15)}),
         ("my bin/python3", 15, {}),
@@ -62,6 +68,30 @@ def run_make(host, programs, *arguments):
 def test_a_usable_python_is_found(tmp_path, usable, minor, others):
     done = run_make(tmp_path, {usable: python(minor), **others}, "demo")
     assert f'"{tmp_path / usable}" -m venv .venv' in done.stdout, done
+
+
+@pytest.mark.parametrize(
+    ("target", "glibc", "minor", "environment"),
+    [("demo", "2.35", 13, ".venv/demo"), ("demo", "2.34", 12, ".venv/demo"), ("test", "2.35", 11, ".venv")],
+)
+def test_the_demo_takes_the_newest_python_with_the_datasystem(tmp_path, target, glibc, minor, environment):
+    programs = {f".pyenv/versions/3.{each}/bin/python3.{each}": python(each) for each in (11, 12, 13)}
+    programs |= {"my bin/python3.10": python(10), "my bin/python3.15": python(15), **getconf(glibc)}
+    assert f'/python3.{minor}" -m venv {environment} ' in run_make(tmp_path, programs, target).stdout
+
+
+@pytest.mark.parametrize(
+    ("glibc", "releases"),
+    [("2.34", ["0.8.1", "0.8.1", "0.8.1", None, None]), ("2.35", ["0.8.1", "0.10.1", "0.10.1", "0.10.1", None])],
+)
+def test_the_demo_installs_a_datasystem_that_has_a_wheel(tmp_path, glibc, releases):
+    commands = run_make(tmp_path, {"my bin/python3": python(11), **getconf(glibc)}, "demo").stdout
+    select = re.search(r"(?m)^.* packaging/requirements/local.txt", commands)[0]
+    lock = subprocess.check_output(select, shell=True, cwd=ROOT, text=True)
+    pins = [pin for pin in parse_pins(lock) if pin.name == "openyuanrong-datasystem"]
+    for minor, release in enumerate(releases, 10):
+        selected = [pin.version for pin in pins if Platform(f"3.{minor}", "x86_64", 34).matches(pin.marker)]
+        assert selected == ([release] if release else [])
 
 
 @pytest.mark.parametrize("minor", [10, 15])

@@ -36,9 +36,10 @@ GROUP_VARIABLES = {
     "prefill": "HCCL_BUFFSIZE=256 ASCEND_AGGREGATE_ENABLE=1 ASCEND_TRANSPORT_PRINT=1 VLLM_ASCEND_ENABLE_FLASHCOMM1=1",
     "decode": "HCCL_BUFFSIZE=2560 ACL_OP_INIT_MODE=1",
 }
+# As datasystem 0.10 names them. It lacks the guide's rpc_thread_num and enable_worker_worker_batch_get.
 WORKER_FLAGS = """--interleave 0-7 --shared_memory_size_mb 409600 --enable_huge_tlb true --arena_per_tenant 1
-    --node_timeout_s 300 --node_dead_timeout_s 600 --remote_h2d_device_ids 0,1,2,3,4,5,6,7 --enable_fallocate false
-    --shared_memory_populate true --enable_worker_worker_batch_get true --rpc_thread_num 64 --oc_thread_num 64
+    --node_timeout_s 300 --node_dead_timeout_s 600 --ascend_device_ids 0,1,2,3,4,5,6,7 --enable_fallocate false
+    --shared_memory_populate true --oc_thread_num 64
     --sc_regular_socket_num 0 --sc_stream_socket_num 0"""
 
 

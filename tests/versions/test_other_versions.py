@@ -13,7 +13,7 @@ from tests.store.conftest import NODE_USER
 from tests.support.checkout import copy_checkout
 from tests.support.cluster_file import REMOVED, node_file
 from tests.support.etcd import WHEEL_ETCD, enable_auth, start_etcds
-from tests.support.node import yrnode
+from tests.support.node import BIN, yrnode
 from tests.support.pages import ROOT
 from tests.support.releases import locate_datasystem, use_datasystem
 from tests.support.waiting import scale, until
@@ -42,14 +42,17 @@ def test_the_datasystem_becomes_ready_and_stores_blocks(version):
         assert not node.left()
 
 
-def make_demo(checkout, version):
-    """On a host that has only this Python, beside a system's one that has no datasystem."""
+def make_demo(checkout, version, glibc="2.35"):
+    """On a host that has only this Python, a system's one that has no datasystem, and another environment's dscli."""
     programs = checkout / "host"
     programs.mkdir()
     for program in Path("/usr/bin").iterdir():
-        if not program.name.startswith("python"):
+        if not program.name.startswith(("python", "getconf")):
             (programs / program.name).symlink_to(program)
-    (programs / "python3").symlink_to(VERSIONS / "conda-3.13/bin/python3.13")
+    (programs / "python3").symlink_to(VERSIONS / "conda-3.14/bin/python3.14")
+    (programs / "getconf").write_text(f'#!/bin/sh\n[ "$1" != GNU_LIBC_VERSION ] || echo glibc {glibc}\n')
+    (programs / "getconf").chmod(0o755)
+    (programs / "dscli").symlink_to(BIN / "dscli")
     env = {name: value for name, value in os.environ.items() if not re.match("MAKE|PYTHON$|CONDA|MAMBA|ARGS", name)}
     env |= {"PATH": str(programs), "PYENV_ROOT": str(programs), "HOME": str(programs)}
     env["CONDA_PREFIX"] = str(VERSIONS / f"conda-{version}")
@@ -59,11 +62,15 @@ def make_demo(checkout, version):
     )
 
 
-@pytest.mark.parametrize("version", ["3.10", "3.12"])
-def test_the_demo_runs_on_the_python_of_conda_and_leaves_nothing(tmp_path, version):
-    done = make_demo(copy_checkout(tmp_path), version)
+@pytest.mark.parametrize(
+    ("version", "glibc", "datasystem"),
+    [("3.10", "2.35", "0.8.1"), ("3.12", "2.34", "0.8.1"), ("3.13", "2.35", "0.10.1")],
+)
+def test_the_demo_runs_on_the_python_of_conda_and_leaves_nothing(tmp_path, version, glibc, datasystem):
+    done = make_demo(copy_checkout(tmp_path), version, glibc)
     assert done.returncode == 0, done
-    assert f"conda-{version}" in (tmp_path / ".venv/pyvenv.cfg").read_text()
+    packages = tmp_path / f".venv/lib/python{version}/site-packages"
+    assert (packages / f"openyuanrong_datasystem-{datasystem}.dist-info").exists()
     report = json.loads(done.stdout)
     assert report["verify"]["external_cache_hits"] > 0
     assert report["left_over"] == []
@@ -71,8 +78,8 @@ def test_the_demo_runs_on_the_python_of_conda_and_leaves_nothing(tmp_path, versi
     assert [command for command in commands if str(tmp_path) in command] == []
 
 
-def test_the_demo_runs_without_the_cache_on_python_3_13(tmp_path):
-    done = make_demo(copy_checkout(tmp_path), "3.13")
+def test_the_demo_runs_without_the_cache_on_python_3_14(tmp_path):
+    done = make_demo(copy_checkout(tmp_path), "3.14")
     assert done.returncode == 0, done
     assert "no external KV cache" in done.stdout + done.stderr
     report = json.loads(done.stdout)

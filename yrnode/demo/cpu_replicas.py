@@ -15,18 +15,24 @@ from yrnode.config.connector_kinds import CPU_STORE
 from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.layout import get_server_url, list_group_servers
 from yrnode.config.load import load_cluster
-from yrnode.config.programs import list_programs
 from yrnode.demo import host_needs
 from yrnode.demo.client import MODEL_NAME
 from yrnode.demo.cpu_vllm import TESTED_RELEASE, CpuVllm, find_cpu_vllm
 from yrnode.demo.hub_model import download_model
-from yrnode.demo.stack import DemoStack, format_installation, parse_extra_flags, require_etcd
+from yrnode.demo.stack import (
+    DATASYSTEM,
+    DemoStack,
+    describe_missing_datasystem,
+    find_own_dscli,
+    format_installation,
+    parse_extra_flags,
+    require_etcd,
+)
 from yrnode.injected.cache_plugin.stores import CPU_STORE_MODULE
 from yrnode.model.errors import UsageError
 from yrnode.model.units import MB, format_size
 
 GROUPS = ("blue", "green")
-SDK_DISTRIBUTION = "openyuanrong-datasystem"
 _MAX_THREADS = 8
 """The most CPU threads of each replica. More do not make so small a model faster."""
 _TEMPORARY_BYTES = 512 * MB
@@ -100,9 +106,8 @@ def require_model_host(weights_bytes: int = 0) -> None:
     temporary = Path(tempfile.gettempdir())
     host_needs.require_disk(temporary, _TEMPORARY_BYTES, "the cluster", "set TMPDIR to a directory on another disk")
     require_etcd()
-    if not list_programs("dscli"):
-        command = format_installation(SDK_DISTRIBUTION)
-        raise UsageError(f"demo: the KV cache is missing (dscli); install it with Python 3.10 to 3.12: {command}")
+    if not find_own_dscli():
+        raise UsageError(f"demo: the replicas need the KV cache, but {describe_missing_datasystem()}")
 
 
 def list_rank_urls(stack: DemoStack) -> dict[str, str]:
@@ -120,7 +125,7 @@ def _find_sdk(vllm: CpuVllm) -> Path | None:
         return Path(next(iter(spec.submodule_search_locations)))
     if vllm.has_sdk:
         return None
-    command = format_installation(SDK_DISTRIBUTION, vllm.python)
+    command = format_installation(DATASYSTEM, vllm.python)
     problem = f"{vllm.program} has Python {vllm.python_version}, and no client of the datasystem"
     raise UsageError(f"demo: {problem}; install vLLM with Python {own_version}, or run: {command}")
 
@@ -137,7 +142,7 @@ def _use_replicas(data: Any, vllm: CpuVllm, model: Path, flags: Mapping[str, Any
     """Replace the group of the fake vLLM. The replicas get the ports of its ranks, and the relay the next one."""
     first_port = data["groups"]["serve"]["port"]
     threads = min(max(len(os.sched_getaffinity(0)) // len(GROUPS), 1), _MAX_THREADS)
-    data["bin"] = {"vllm": vllm.program}
+    data["bin"]["vllm"] = vllm.program
     data["datasystem"]["shared_memory"] = format_size(host_needs.EXTERNAL_CACHE_BYTES)
     data["groups"] = {
         name: {
