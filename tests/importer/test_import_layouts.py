@@ -367,10 +367,33 @@ WORKER = f"--worker_address {A}:31501 --shared_memory_size_mb 4096"
         "--watch_event_dispatch_thread 2",
     ],
 )
-def test_etcd_replaces_the_coordinator(convert: Import, capsys: pytest.CaptureFixture[str], lines: str) -> None:
+def test_yrnode_replaces_the_coordinator(convert: Import, capsys: pytest.CaptureFixture[str], lines: str) -> None:
     script = f"{A}/start.sh"
     found = convert({script: f"{lines}\nvllm serve /m"})
     assert found == convert({f"{A}/plain.sh": f"dscli start -C 0-3 -w {WORKER}\nvllm serve /m"})
     assert found["datasystem"]["shared_memory"] == "4096MB"
     main(["import", script])
-    assert "yrnode's etcd replaces the datasystem's coordinator" in capsys.readouterr().err
+    assert "yrnode starts its own coordinators" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("installed", ["etcd_address", "coordinator_address"])
+@pytest.mark.parametrize(
+    ("flags", "port"),
+    [
+        (f"--etcd_address {A}:2379 --remote_h2d_device_ids 0,1", None),
+        (f"--coordinator_address {A}:31600,{B}:31600 --ascend_device_ids 0,1", 31600),
+    ],
+)
+def test_the_script_of_either_datasystem_fits_either_one(convert: Import, tmp_path, installed, flags, port) -> None:
+    package = tmp_path / "env/lib/python3.11/site-packages/yr/datasystem"
+    package.mkdir(parents=True)
+    (package / "worker_config.json").write_text(json.dumps({installed: {}}))
+    dscli = tmp_path / "env/bin/dscli"
+    dscli.parent.mkdir()
+    dscli.touch(0o755)
+    etcd = f"etcd --advertise-client-urls http://{A}:2379"
+    found = convert(
+        {f"{A}/start.sh": f"{etcd}\n{dscli} start -w {WORKER} --enable_huge_tlb true {flags}\nvllm serve /m"}
+    )
+    assert found["bin"]["dscli"] == str(dscli)
+    assert (found["datasystem"]["remote_h2d"], found["datasystem"].get("coordinator_port")) == ([0, 1], port)

@@ -30,7 +30,7 @@ ADDED = {
     },
     "worker": {
         *("-t", "-d", "unix_domain_socket_dir", "max_log_size", "max_log_file_num"),
-        *("enable_etcd_auth", "etcd_ca", "etcd_cert", "etcd_key", "etcd_target_name_override"),
+        *("coordinator_address", "health_check_path"),
     },
     "rank": {"shutdown-timeout", "enable-server-load-tracking", "enable-mfu-metrics", "api-server-count"},
     "router": {"waiting-retry-interval", "max-retries"},
@@ -44,7 +44,7 @@ CHANGED = {
     ("etcd", "listen-peer-urls"): "etcd listens on the address of its node only",
     ("etcd", "advertise-client-urls"): "etcd of a single node listens on loopback",
     ("etcd", "initial-advertise-peer-urls"): "etcd of several nodes uses TLS",
-    ("worker", "etcd_address"): "etcd of a single node listens on loopback, and that of many has three members",
+    ("worker", "etcd_address"): "the installed datasystem has a coordinator instead",
     ("worker", "liveness_check_path"): "yrnode keeps the file in state_dir",
     ("rank", "port"): "a headless server has no port",
     ("rank", "host"): "a headless server has no port",
@@ -55,6 +55,8 @@ CHANGED = {
 """Flags and variables that yrnode changes, by component, with the reason."""
 MODULE = "kv_connector_module_path"
 """Left out of the connector, because the guide's module does not exist any more."""
+RENAMED = {"remote_h2d_device_ids": "ascend_device_ids"}
+"""The worker's flags in the scripts, and in the installed datasystem."""
 SEEN: set[tuple[str, str]] = set()
 
 
@@ -180,6 +182,7 @@ def parse_flags(words: list[str] | tuple[str, ...]) -> dict[str, object]:
 
 def list_differences(kind: str, typed: ScriptRun, rendered: dict) -> Iterator[tuple[str, object, object]]:
     old, new = parse_flags(typed.argv), parse_flags(rendered["argv"])
+    old = {RENAMED.get(name, name): value for name, value in old.items()}
     for name in old.keys() | (new.keys() - ADDED[kind]):
         if old.get(name) != new.get(name):
             yield name, old.get(name), new.get(name)
@@ -221,7 +224,7 @@ def test_one_node(bash: Bash) -> None:
     found = import_files("a3/run_yr.sh", "a3/run_glm5_w4a8_yuanrong_a3.sh")
     assert (found.notes.not_read, found.notes.unresolved) == ([], [])
     rendered = render(found)
-    assert set(rendered) == {("n0", "etcd"), ("n0", "worker"), ("n0", "rank/serve/0")}
+    assert set(rendered) == {("n0", name) for name in ("etcd", "coordinator", "worker", "rank/serve/0")}
     below = bash.run(read_script("a3/run_yr.sh"))
     check_component("etcd", find_run("etcd", below), rendered["n0", "etcd"])
     check_component("worker", find_run("dscli", below), rendered["n0", "worker"])
@@ -235,7 +238,8 @@ def test_a_head_and_a_headless_node(bash: Bash) -> None:
     found = import_files("a3/run_yr.sh", *names)
     assert (found.notes.not_read, found.notes.unresolved) == ([], [])
     rendered = render(found)
-    assert set(rendered) == {("n0", "etcd"), *((f"n{n}", c) for n in (0, 1) for c in ("worker", f"rank/serve/{n}"))}
+    on_each_node = {(f"n{n}", name) for n in (0, 1) for name in ("worker", f"rank/serve/{n}")}
+    assert set(rendered) == {("n0", "etcd"), ("n0", "coordinator"), *on_each_node}
     for at, name in enumerate(names):
         typed = find_run("vllm", bash.run(read_script(name), before=IMAGE_ENV))
         check_component("rank", typed, rendered[f"n{at}", f"rank/serve/{at}"])
@@ -266,7 +270,7 @@ def test_prefill_and_decode_on_eight_nodes(bash: Bash) -> None:
     check_component("router", find_run("python", bash.run(read_script("pd/proxy.sh"))), rendered["p0", "router"])
     relay = json.loads(rendered["p0", "relay"]["argv"][-1])
     assert (relay["host"], relay["port"], relay["router_url"]) == ("10.0.0.1", 8000, "http://127.0.0.1:8000")
-    assert len(rendered) == 3 + 8 + 12 + 2
+    assert len(rendered) == 3 + 3 + 8 + 12 + 2
 
 
 @pytest.mark.parametrize("deployment", ["merged", "separated"])
@@ -327,7 +331,8 @@ def test_deploy_env(deployment: str) -> None:
             "enable_worker_worker_batch_get": ["True"],
         }
         assert worker["worker_address"] == [f"{address}:32451"]
-        assert worker["etcd_address"] == ["127.0.0.1:35440" if deployment == "merged" else "10.0.1.1:35440"]
+        assert worker["coordinator_address"] == ["10.0.1.1:31511"]
+    assert "client_port: 35440" in found.text
     if deployment == "separated":
         router = rendered["p0", "router"]["argv"]
         assert "/opt/vllm-ascend/examples/load_balance_proxy_server_example.py" in router

@@ -146,12 +146,20 @@ def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerC
             notes.dropped.add(source, format_flag(name, value), _OWN_DIRECTORY)
         elif any(fnmatchcase(f"--{name}", pattern) for pattern in coordinator.FLAGS):
             notes.dropped.add(source, format_flag(name, value), coordinator.REPLACED)
+            if name == "coordinator_address":
+                _keep_coordinator_port(worker, text)
         elif not partial_values.is_known(text):
             reason = "omitted because its value is not known; add it to datasystem.args"
             notes.unresolved.add(source, format_flag(name, value), reason)
         else:
             _add_worker_flag(worker, name, text)
     return worker
+
+
+def _keep_coordinator_port(worker: WorkerCommand, addresses: str) -> None:
+    _, port = parse_host_port(addresses.split(",", maxsplit=1)[0])
+    if port not in (None, coordinator.PORT):
+        worker.keys["coordinator_port"] = port
 
 
 def _normalize_flag(word: str) -> str:
@@ -168,7 +176,7 @@ def _add_worker_flag(worker: WorkerCommand, name: str, value: str) -> None:
         worker.keys[name.removesuffix("_s")] = f"{value}s"
     elif name == "enable_huge_tlb" and value.lower() in ("true", "false", "1", "0"):
         worker.keys["huge_pages"] = value.lower() in ("true", "1")
-    elif name == "remote_h2d_device_ids" and re.fullmatch(r"[0-9]{1,4}(,[0-9]{1,4})*", value):
+    elif name in coordinator.REMOTE_H2D_FLAGS and re.fullmatch(r"[0-9]{1,4}(,[0-9]{1,4})*", value):
         worker.keys["remote_h2d"] = [int(device) for device in value.split(",")]
     elif name == "cluster_name":
         worker.keys["cluster_name"] = value

@@ -33,6 +33,7 @@ _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w.])")
 _WORKER_OPTIONS = {
     **{"--timeout": "-t", "--datasystem_home_dir": "-d", "-l": "--localalloc"},
     **dict.fromkeys(coordinator.WORKER_OPTIONS, "-w"),
+    **{f"--{name}": f"--{coordinator.REMOTE_H2D_FLAGS[0]}" for name in coordinator.REMOTE_H2D_FLAGS},
     **{"-N": "--cpunodebind", "-C": "--physcpubind", "-i": "--interleave", "-p": "--preferred", "-m": "--membind"},
 }
 

@@ -41,7 +41,7 @@ from yrnode.importer.proof.rank_changes import AT_EACH_START
 from yrnode.importer.proof.vllm_settings import read_config_file
 from yrnode.importer.script_paths import explain_relative_path
 from yrnode.model.errors import UsageError
-from yrnode.model.layout import RELAY, ROUTER
+from yrnode.model.layout import COORDINATOR, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
 from yrnode.model.spec import ComponentSpec
@@ -129,7 +129,7 @@ def _list_rendered_processes(cluster: Cluster, started: Sequence[StartedProcess]
         )
         for name, node in cluster.nodes.items()
         for spec in build_specs(Host(cluster, name, outside, engine_env, node.nic))
-        if spec.kind != RELAY
+        if spec.kind not in (RELAY, COORDINATOR)
     ]
 
 

@@ -386,6 +386,12 @@ INTENDED = (
     IntendedDifference((WORKER,), coordinator.FLAGS, _is_changed, coordinator.REPLACED),
     IntendedDifference(
         (WORKER,),
+        ("--etcd_address",),
+        lambda d, _: d.new is None and "--coordinator_address" in d.rendered.settings,
+        "omitted for datasystem 0.10, whose workers meet at the coordinators",
+    ),
+    IntendedDifference(
+        (WORKER,),
         (
             "-d",
             "--*_check_path",
