@@ -56,6 +56,10 @@ NOTICES = {
     "pending": (_PENDING, _ROLLOUT),
     "fenced": ("{target} keeps revision {running} while {node} is fenced",),
     "etcd-members": ("the workers of {target} have an outdated list of etcd's members until a rollout", _ROLLOUT),
+    "coordinators": (
+        "{target} has fewer coordinators than it could have until a rollout, which empties it",
+        _ROLLOUT,
+    ),
     "flags-checking": (f"{_PENDING}; vLLM on {{node}} is checking its flags", _ROLLOUT),
     "flags-accepted": (f"{_PENDING}; vLLM on {{node}} accepts its flags", _ROLLOUT),
     "flags-not-checked": (f"{_PENDING}; vLLM on {{node}} could not check its flags", _ROLLOUT),
@@ -236,8 +240,8 @@ def _describe_target(target: TargetJson, config: ConfigJson, *, is_rolling: bool
         values["node"] = flags["node"]
         # A node with a later version may report another result.
         kind = kind if kind in NOTICES else "flags-not-checked"
-    elif target["tier"] == Tier.CACHE.value and [change["key"] for change in target["changes"]] == ["etcd.nodes"]:
-        kind = "etcd-members"
+    elif target["tier"] == Tier.CACHE.value and len(target["changes"]) == 1:
+        kind = {"etcd.nodes": "etcd-members", "coordinators": "coordinators"}.get(target["changes"][0]["key"], kind)
     changes = [f"{c['key']}: {describe_change(c['old_value'], c['new_value'])}" for c in target["changes"]]
     rollout = _ROLLOUT.format_map(values)
     rejection = target["rejection"] if _ROLLOUT in NOTICES[kind] else ""

@@ -80,7 +80,7 @@ def _list_names(event: dict[str, Any]) -> set[str]:
         names |= {affected["name"] for affected in summary["affected"]}
         names |= {cause[key] for cause in summary["incident"]["culprits"] for key in ("component", "node")}
     groups = {name.split("/")[1] for name in names if is_group_member(name)}
-    return names | groups | ({"cache"} if "worker" in names else set())
+    return names | groups | ({"cache"} if names & {"worker", "coordinator"} else set())
 
 
 def _follow_events(

@@ -16,13 +16,13 @@ from yrnode.deploy.remote.file_arguments import FileArguments, split_config
 from yrnode.deploy.remote.node_search import SshNode, choose_node
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
 from yrnode.model.grouping import group_pairs
-from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, RELAY, ROUTER, SERVICE, is_group_member
+from yrnode.model.layout import CACHE_GROUP, COORDINATOR, ETCD_COMPONENT, RELAY, ROUTER, SERVICE, is_group_member
 from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.policy.operator.verbs import LOCAL_TARGETS
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 
 _ONE_NODE_COMMANDS = ("drain", "drill", "clean", "recover-etcd")
-_ONE_NODE_TARGETS = (LOCAL_TARGETS, ETCD_COMPONENT, WORKER_COMPONENT, ROUTER, RELAY)
+_ONE_NODE_TARGETS = (LOCAL_TARGETS, ETCD_COMPONENT, COORDINATOR, WORKER_COMPONENT, ROUTER, RELAY)
 
 
 def run_on_node(args: argparse.Namespace, argv: Sequence[str], file: ClusterFile) -> int:

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from yrnode.config import group_problems, kv_connectors, layout, layout_flags, ports
 from yrnode.config.arguments import list_arg_tables, list_env_tables
 from yrnode.config.cluster import Cluster
-from yrnode.config.datasystem import ETCD_TABLES
+from yrnode.config.datasystem import ETCD_TABLES, EXPOSED_PASSWORD, WORKER_LOGIN
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.limits import MAX_PROBLEMS
@@ -50,6 +50,7 @@ _WORKER_FLAGS = {
     "etcd_address": "it is derived from etcd; remove it",
     **dict.fromkeys(("enable_etcd_auth", "etcd_ca"), "it is derived from etcd.tls; remove it"),
     "unix_domain_socket_dir": "it is derived from run_dir; remove it",
+    **dict.fromkeys(("etcd_username", "etcd_password"), f"{EXPOSED_PASSWORD}; remove it, and set {WORKER_LOGIN}"),
 }
 """Flags of the worker that `datasystem.args` cannot have, and what to do instead."""
 _ETCD_FLAGS = {
@@ -90,7 +91,7 @@ def choose_router_port(cluster: Cluster) -> Cluster:
 
 
 def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
-    for check in (_check_names, _check_nodes, _check_etcd, _check_datasystem, _check_worker_login):
+    for check in (_check_names, _check_nodes, _check_etcd, _check_datasystem):
         yield from check(cluster)
     yield from _check_router(cluster)
     yield from _check_services(cluster)
@@ -202,37 +203,6 @@ def _check_datasystem(cluster: Cluster) -> Iterator[KeyProblem]:
         yield ("datasystem", "cluster_name"), "the datasystem has keys of this name; use a different name"
     for flag in datasystem.args.keys() & _WORKER_FLAGS.keys():
         yield ("datasystem", "args", flag), _WORKER_FLAGS[flag]
-
-
-def _check_worker_login(cluster: Cluster) -> Iterator[KeyProblem]:
-    """Check how the worker connects to etcd: TLS needs a certificate, and with users its CN must be the user."""
-    if not cluster.datasystem.enabled:
-        return
-    etcd = cluster.etcd
-    args = cluster.datasystem.args
-    exposed = "the worker takes a password only on its command line, where every user of the host can read it"
-    advice = "etcd_cert and etcd_key in datasystem.args, of a certificate whose CN is a user of etcd"
-    for flag in args.keys() & {"etcd_username", "etcd_password"}:
-        yield ("datasystem", "args", flag), f"{exposed}; remove it, and set {advice}"
-    own = [flag for flag in ("etcd_cert", "etcd_key") if flag in args]
-    if len(own) == 1:
-        yield ("datasystem", "args", own[0]), "etcd_cert and etcd_key belong together; set both"
-    elif own and not etcd.tls:
-        yield ("datasystem", "args", own[0]), "it is for etcd with TLS; set etcd.tls too, or remove it"
-    elif etcd.auth and not own:
-        yield ("etcd", "auth"), f"{exposed}; write {'' if etcd.tls else 'etcd.tls, and '}{advice}"
-    elif etcd.external and etcd.tls and not etcd.tls.cert and not own:
-        yield ("etcd", "tls"), "the worker needs its own certificate for TLS; set cert and key"
-    elif not etcd.tls and any(url.startswith("https://") for url in etcd.external):
-        yield ("etcd", "external"), "the worker trusts only the CA in the cluster file; set etcd.tls"
-    name = "etcd_target_name_override"
-    several = len(etcd.external or layout.list_etcd_nodes(cluster)) > 1
-    if name in args and not etcd.tls:
-        yield ("datasystem", "args", name), "it is for etcd with TLS; set etcd.tls too, or remove it"
-    elif etcd.tls and not etcd.tls.directory and several and name not in args:
-        # Measured: without it the worker uses the whole list of addresses as the name, and never connects.
-        text = "the worker looks for one name in the certificates of all members; use one that all of them have"
-        yield ("etcd", "tls"), f"{text} as {name} in datasystem.args"
 
 
 def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:

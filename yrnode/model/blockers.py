@@ -39,7 +39,10 @@ REDUCIBLE = {
     "yr.datasystem": "the ranks' Python fails to import the SDK",
     "vllm-ascend with datasystem": "the installed SDK is missing a method or keyword that the installed backend uses",
     "datasystem client": "the installed SDK rejects a call of the worker's health checks",
-    "page size": "`dscli --version` reports that the datasystem's allocator does not support the host's page size",
+    "datasystem flags": "the installed worker or coordinator does not run, lacks a flag or rejects a value, or "
+    "`datasystem.args` has a flag that yrnode sets",
+    "worker's login": "before datasystem 0.10, the worker would have no certificate that etcd accepts",
+    "page size": "the worker reports that its allocator does not support the host's page size",
     **dict.fromkeys(("memory", "huge pages"), "the kernel reports less total memory than `datasystem.shared_memory`"),
     "liveness file": "a `liveness_check_path` of your own cannot be written, or is where dscli rejects it",
     "router's imports": "the router's Python fails to import what its script needs",

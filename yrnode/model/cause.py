@@ -109,6 +109,8 @@ class Reason(OpenEnum):
     CACHE_KEYS = "cache-keys"  # a worker runs without its access keys, or a client with other ones
     SHARED_CACHE = "shared-cache"  # a running rank cannot give each API key its own prefix cache
     VIRTUAL_IP = "virtual-ip"  # no node holds the virtual IP, or several do
+    NO_COORDINATOR = "no-coordinator"  # a worker cannot start, because too few coordinators accept connections
+    WRONG_DATASYSTEM = "wrong-datasystem"  # the installed release does not fit yrnode's flags, or the other nodes
 
 
 COUNTED_REASONS = frozenset(
@@ -123,6 +125,7 @@ COUNTED_REASONS = frozenset(
         Reason.START_TIMEOUT,
         Reason.START_FAILED,
         Reason.CONFIGURATION,
+        Reason.WRONG_DATASYSTEM,
         Reason.DATA_CORRUPTED,
         Reason.ETCD_MEMBERSHIP,
         Reason.RING_LOST,
@@ -136,6 +139,9 @@ FAILURE_REASONS = COUNTED_REASONS | {
     Reason.HOST_KILLED,
     Reason.SERVICE_FAILED,
 }
+
+REJECTIONS = frozenset({Reason.CONFIGURATION, Reason.WRONG_DATASYSTEM})
+"""A program has rejected its settings, so another attempt cannot succeed."""
 
 START_FAILURES = frozenset({Reason.START_FAILED, Reason.START_TIMEOUT})
 

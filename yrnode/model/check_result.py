@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 CheckName = Literal[
-    "answers", "cache", "canary", "completion", "engine", "generate", "handoff", "health", "keys", "kv", "liveness",
-    "peers", "process", "processes", "progress", "quorum", "ring", "sleep",
+    "answers", "cache", "canary", "completion", "coordinator", "engine", "generate", "handoff", "health", "keys",
+    "kv", "liveness", "peers", "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
 NOT_TESTED = "not tested, because "

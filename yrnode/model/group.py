@@ -5,6 +5,7 @@ ARCHITECTURE.md and `policy/group/decision.py` show how a group restarts.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
@@ -56,6 +57,8 @@ class GroupRecord:
     """The ID of etcd's data at the start of the cache."""
     etcd_nodes: tuple[Name, ...] = ()
     """`etcd.nodes` at the last start, in the record of the cache. A record that 0.1.0 has stored has none."""
+    coordinators: Mapping[Name, Text] = field(default_factory=dict)
+    """In the record of a cache that has coordinators: their addresses at the last start, by node."""
     replacements: Count = 0
     """How many replacements of nodes there had been at the last start."""
     nodes: tuple[Name, ...] = ()
@@ -154,6 +157,8 @@ class PhaseReport:
     holds_up_group: bool = False
     lacks_first_probes: bool = False
     passed_despite: tuple[Name, ...] = ()
+    uses_coordinator: bool = False
+    """The datasystem of this node's worker needs a coordinator."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

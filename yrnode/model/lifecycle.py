@@ -19,6 +19,7 @@ class Tier(str, Enum):
     """Components start in this order and stop in the reverse order."""
 
     ETCD = "etcd"
+    COORDINATOR = "coordinator"
     CACHE = "cache"
     SERVICE = "service"
     ENGINE = "engine"

@@ -115,8 +115,8 @@ class ComponentSpec:
     """One component of this node.
 
     What it belongs to: `group`, which restarts as a whole (ranks), or `cache_group`, whose members also restart alone
-    (workers). `restarts_groups`: its restart also restarts the serving groups of this node. `replicas`: how many
-    nodes run it for each other (etcd).
+    (workers and coordinators). `restarts_groups`: its restart also restarts the serving groups of this node.
+    `replicas`: how many nodes run it for each other (etcd).
 
     Its process: `uses_launcher`: `argv` starts the real process in another session and exits with 0 when that runs
     (dscli). `account`: None for yrnode's own user. `clients`: user IDs of other processes that connect to its sockets
@@ -192,6 +192,12 @@ class ComponentSpec:
     """It is a rank whose command names an external cache, and gets a circuit breaker for it at its start."""
     needs_cluster_keys: bool = False
     """It is a cache worker that accepts only the access keys that the cluster has generated."""
+    uses_coordinator: bool = False
+    """It is a cache worker whose datasystem has its ring at a coordinator, and not in etcd."""
+    is_dormant: bool = False
+    """It is a coordinator on a node that the cluster file does not choose, but that the cache's record may name."""
+    release: str = ""
+    """For a worker or coordinator: the release of the datasystem that was installed when this was built, if it is known."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
     instances_dir: Path | None = None
@@ -200,8 +206,13 @@ class ComponentSpec:
     """It runs vllm-router, which yrnode has given `--enable-igw`."""
 
     def starts_after(self, other: ComponentSpec) -> bool:
-        """Whether the tiers order the two. Services are outside of that order: `needed_by` lists what waits."""
-        return other.tier.order < self.tier.order and Tier.SERVICE not in (self.tier, other.tier)
+        """Whether the tiers order the two.
+
+        Services are outside of that order: `needed_by` lists what waits. Nothing needs the coordinator of its own
+        node, because the others can stand in for it.
+        """
+        is_ordered = Tier.SERVICE not in (self.tier, other.tier) and other.tier is not Tier.COORDINATOR
+        return is_ordered and other.tier.order < self.tier.order
 
     def has_part(self, other: ComponentSpec) -> bool:
         """Whether this is a rank, and the other one a service that is a part of its group."""

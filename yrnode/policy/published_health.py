@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
+from yrnode.model.cause import HOST_PROBLEMS, REJECTIONS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
 from yrnode.model.derived import derive_once
 from yrnode.model.facts import ComponentView, Facts
@@ -17,7 +17,7 @@ from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.policy.cluster import images, operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
-from yrnode.policy.components import etcd_member, services
+from yrnode.policy.components import coordinators, etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
 from yrnode.policy.components.restart import is_host_faulty
 from yrnode.policy.components.routers import list_parts
@@ -41,8 +41,8 @@ REVISION_BLOCKED_AFTER_S = 10.0
 REPEATED_FAILURES = 3
 FIRST_TEST_S = 10.0
 """A new router counts as starting until its first test has a result, but for this long at most."""
-PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
-PEERS_CHECK: CheckName = "peers"
+PERMANENT_REASONS = (*REJECTIONS, Reason.DATA_CORRUPTED)
+_CHECKS_OF_OTHER_NODES: tuple[CheckName, ...] = ("peers", "coordinator")
 
 
 @derive_once
@@ -182,10 +182,12 @@ def _find_blocker(component: ComponentView, facts: Facts) -> Cause | None:
     cause = component.cause
     if cause is not None and facts.now - component.since >= BLOCKED_AFTER_S:
         is_cleaning = state is ComponentState.CLEANING and not component.cleanup_done
-        if is_cleaning and cause.reason in (*HOST_PROBLEMS, Reason.ETCD_MEMBERSHIP):
+        if is_cleaning and cause.reason in (*HOST_PROBLEMS, Reason.ETCD_MEMBERSHIP, Reason.NO_COORDINATOR):
             return cause
         if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
             return cause
+    if state is ComponentState.CLEANING and (mismatch := coordinators.find_other_release(component, facts)):
+        return mismatch
     if component.spec.group and (missed_image := images.find_missed_image(facts)):
         return missed_image
     is_waiting = state is ComponentState.STOPPED and facts.now - component.since >= REVISION_BLOCKED_AFTER_S
@@ -255,7 +257,7 @@ def _find_warning(component: ComponentView, facts: Facts) -> Problem | None:
     if name == escalation.COMPLETION_CHECK and not escalation.is_refuted(facts):
         return None
     detail = component.checks[name].last_result.detail
-    cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
+    cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name in _CHECKS_OF_OTHER_NODES)
     return create_problem(cause, component.name, since, facts)
 
 

@@ -86,7 +86,7 @@ def list_present_scripts(cluster: Cluster) -> list[Path]:
     return [script for script in cluster.env_scripts if script.exists()]
 
 
-def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentSpec]:
+def build_specs(host: Host, programs: Sequence[Program] = (), *, with_dormant: bool = False) -> list[ComponentSpec]:
     """Build the components of all programs, or of these, in the order in which they start.
 
     UsageError for unknown checks, and for what the router does not support.
@@ -94,7 +94,9 @@ def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentS
     cluster = host.cluster
     health_checks.reject_unknown_checks(cluster)
     specs = [spec for program in programs or PROGRAMS.values() for spec in program.build_specs(host)]
-    return [health_checks.apply_check_settings(cluster, spec) for spec in specs]
+    return [
+        health_checks.apply_check_settings(cluster, spec) for spec in specs if with_dormant or not spec.is_dormant
+    ]
 
 
 def list_output_files(spec: ComponentSpec) -> list[Path]:

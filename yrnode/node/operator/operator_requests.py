@@ -23,7 +23,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorCommand, OperatorRequest, RestartRequest, is_later
 from yrnode.model.identity import Requester
 from yrnode.model.layout import CACHE_GROUP, ROUTER
-from yrnode.model.lifecycle import ComponentState
+from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.timeouts import ACCEPT_TIMEOUT_S
@@ -123,7 +123,7 @@ def _list_stopping_workers(request: ResolvedRequest, impact: impacts.Impact) -> 
         return ()
     if CACHE_GROUP in impact.groups:
         return cache.nodes
-    has_worker = any(facts.components[name].spec.cache_group for name in impact.components)
+    has_worker = any(facts.components[name].tier is Tier.CACHE for name in impact.components)
     return (facts.node_name,) if has_worker else ()
 
 

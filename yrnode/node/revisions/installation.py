@@ -9,12 +9,13 @@ from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import KnownNames
 from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
-from yrnode.model.layout import ROUTER, RouterLayout
+from yrnode.model.layout import CACHE_GROUP, COORDINATOR, ROUTER, RouterLayout
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import RolloutState
 from yrnode.model.rollout_target import StatePlace
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS
 from yrnode.policy.group.cache_nodes import add_nodes_with_ranks
@@ -123,6 +124,11 @@ def _update_layouts(state: NodeState) -> None:
     used = (node for layout in layouts.values() for node in layout.nodes)
     nodes = tuple(dict.fromkeys((state.node_name, *current.nodes, *used, *router.nodes)))
     components = _list_component_nodes(revisions)
+    cache = state.groups.get(CACHE_GROUP) or state.cluster.records.get(CACHE_GROUP)
+    if CACHE_GROUP in layouts and cache is not None and cache.record.coordinators:
+        components[COORDINATOR] = tuple(
+            node for node in cache.record.coordinators if node in layouts[CACHE_GROUP].node_set
+        )
     # A return needs to know whether the nodes of an earlier revision are present.
     known = frozenset(nodes).union(*(rendered.nodes for rendered in revisions.rendered.values()))
     targets = known.union(
@@ -209,18 +215,30 @@ def _uninstall_target(state: NodeState, name: str) -> None:
     state.revisions = replace(state.revisions, installed=installed)
 
 
-def install_revision(state: NodeState, target: str, revision: str, now: float) -> None:
-    """Replace the target's components. With the same revision as before, only live keys or replacements differ."""
+def _is_unused_coordinator(state: NodeState, spec: ComponentSpec) -> bool:
+    """Whether this is a coordinator that the cache's record does not name, and that has stopped."""
+    if spec.tier is not Tier.COORDINATOR or state.node_name in state.groups[CACHE_GROUP].record.coordinators:
+        return False
+    return spec.name not in state.components or state.components[spec.name].state is ComponentState.STOPPED
+
+
+def install_revision(state: NodeState, target: str, revision: str, now: float, *, adopts: bool = False) -> None:
+    """Replace the target's components. With the same revision as before, only live keys or replacements differ.
+
+    `adopts`: the records are not loaded yet, so a coordinator may run on any node.
+    """
     revisions = state.revisions
     components = state.components
     if revision not in revisions.rendered:
         return
     specs = revisions.rendered[revision].list_specs(target)
+    unused = {spec.name for spec in specs if not adopts and _is_unused_coordinator(state, spec)}
+    specs = [spec for spec in specs if spec.name not in unused]
     is_new = revisions.installed.get(target) != revision
     specs = [postpone_limits(spec, components.get(spec.name), revisions.check_limits) for spec in specs]
     # After a replacement or a change of `etcd.nodes`, a component has no spec. It remains until it has stopped.
     unspecified = () if specs else (view for view in components.values() if view.spec.rollout_target == target)
-    has_left = {view.state for view in unspecified} == {ComponentState.STOPPED}
+    has_left = {view.state for view in unspecified} == {ComponentState.STOPPED} or not unused.isdisjoint(components)
     has_specs = all(spec.name in components and components[spec.name].spec is spec for spec in specs)
     if has_specs and not is_new and not has_left:
         return
@@ -241,7 +259,9 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
         check_limits={**revisions.check_limits, **limits},
     )
     if target in state.groups:
-        state.restore_group(replace(state.groups[target], members=tuple(spec.name for spec in specs)))
+        # The cache is ready, or stopped, as its workers are.
+        members = tuple(spec.name for spec in specs if spec.tier is not Tier.COORDINATOR)
+        state.restore_group(replace(state.groups[target], members=members))
 
 
 def install_saved_revisions(state: NodeState, installed: Mapping[str, str], now: float) -> None:
@@ -252,7 +272,8 @@ def install_saved_revisions(state: NodeState, installed: Mapping[str, str], now:
         revision = installed.get(target, "")
         if target not in revisions.component_targets and target not in revisions.rollouts:
             add_group(state, target, now)
-        install_revision(state, target, revision if revision in revisions.rendered else revisions.current, now)
+        revision = revision if revision in revisions.rendered else revisions.current
+        install_revision(state, target, revision, now, adopts=True)
     state.revisions = replace(state.revisions, assigned=state.revisions.installed)
     _update_layouts(state)
     for name in state.groups:

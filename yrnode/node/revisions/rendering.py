@@ -160,7 +160,7 @@ class Renderer:
         if not loaded.error and any(self._runs_relay(each.cluster) for each in known):
             rendered = replace(rendered, api_keys=collect_client_keys(loaded.cluster, loaded.engine_env))
         if own is loaded:
-            specs = build_specs(self.create_host(loaded, current.cluster))
+            specs = build_specs(self.create_host(loaded, current.cluster), with_dormant=True)
         else:
             specs = self._build_joining_specs(loaded.cluster, own, current.cluster)
         return replace(rendered, specs=tuple(specs))
@@ -178,7 +178,7 @@ class Renderer:
         for program in PROGRAMS.values():
             if copy_settings := program.rollout.copy_settings:
                 joining = replace(own, cluster=copy_settings(running, own.cluster))
-                specs += build_specs(self.create_host(joining, current), [program])
+                specs += build_specs(self.create_host(joining, current), [program], with_dormant=True)
         return specs
 
 

@@ -141,7 +141,8 @@ class RevisionValidator:
         host = library.renderer.create_host(loaded, library.current.cluster)
         served = partial(has_served, library.renderer.state_dir, loaded.revision.text)
         find_served = partial(find_served_cluster, library.renderer.state_dir)
-        return PreflightContext(host, rendered.specs, node_running=True, has_served=served, find_served=find_served)
+        specs = [spec for spec in rendered.specs if not spec.is_dormant]
+        return PreflightContext(host, specs, node_running=True, has_served=served, find_served=find_served)
 
     async def _check_flags(self, revision: str, specs: Iterable[ComponentSpec]) -> None:
         """Accept the revision, and then let the programs parse the changed command lines of the ranks 0."""

@@ -1,8 +1,9 @@
 """Decide when all datasystem workers restart together, and when one of them may start.
 
-The workers share a ring, which they keep in etcd. A worker restarts alone, by its own restart policy. All restart
-only if the ring is lost, because etcd lost its data or because the ring no longer has a running worker. If such a
-worker went on, the next one to start would build a second ring beside it, without any error.
+The workers share a ring, which they keep at their coordinators (`coordinators.py`), or before datasystem 0.10 in
+etcd. A worker restarts alone, by its own restart policy. All restart only if the ring is lost. If a worker went on
+without it, the next one to start would build a second ring beside it, without any error. They also restart if etcd
+has lost its data, because its records describe which blocks the cache may hold.
 
 Invariants:
 - The datasystem's keys in etcd are deleted in the transaction that starts the cache group. It fails if a worker that
@@ -22,7 +23,7 @@ from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.layout import find_cache
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
-from yrnode.policy.components import mounts
+from yrnode.policy.components import coordinators, mounts
 
 RING_CHECK: CheckName = "ring"
 
@@ -34,8 +35,11 @@ def find_failure(group: GroupView, facts: Facts) -> Cause | None:
     if not facts.etcd_available or not found or facts.write_rejection is not None:
         return None
     if expected and expected != found:
-        message = "etcd lost its data, and with it the workers' ring"
+        lost = "the records of the cached blocks" if group.record.coordinators else "the workers' ring"
+        message = f"etcd lost its data, and with it {lost}"
         return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
+    if cause := coordinators.find_restart_cause(group, facts):
+        return cause
     if facts.settings.only_exits:
         return None
     for name in group.members:
@@ -76,6 +80,8 @@ def may_start_worker(worker: ComponentView, group: GroupView, facts: Facts) -> b
         return False
     record = group.record
     if worker.group_generation != record.generation and _has_outgoing_writer(facts):
+        return False
+    if coordinators.find_other_release(worker, facts) or coordinators.is_starting_first(worker, group, facts):
         return False
     return record.state is GroupState.RUNNING and record.etcd_data_id in ("", facts.cluster.etcd_data_id)
 

@@ -16,6 +16,7 @@ from yrnode.model.revision import name_revision
 from yrnode.policy.cluster import fences, images, operator_requests, replacements
 from yrnode.policy.components import (
     cache,
+    coordinators,
     escalation_steps,
     etcd_member,
     etcd_nodes,
@@ -32,6 +33,7 @@ from yrnode.policy.ranks import collapses, delivery, wrong_answers
 from yrnode.policy.ranks.error_causes import classify_rank_error
 
 PROCESSES_CHECK: CheckName = "processes"
+COORDINATOR_CHECK: CheckName = "coordinator"
 ETCD_STABLE_S = 30.0
 """A worker restarts because of a failing check only after etcd has been available for this long."""
 NETWORK_STABLE_S = 60.0
@@ -91,6 +93,7 @@ def should_run(component: ComponentView, facts: Facts) -> bool:
     group = _get_group(component, facts)
     if group is None:
         has_left = _has_left_cache(component, facts) or etcd_nodes.has_left(component, facts)
+        has_left = has_left or coordinators.is_unused(component, facts)
         return component.should_run and not has_left and not routers.find_stop_with_node(component, facts)
     return group.should_run and not get_loss(component, facts)
 
@@ -251,12 +254,15 @@ def _is_start_complete(component: ComponentView) -> bool:
 
 
 def _may_restart(component: ComponentView, cause: Cause, facts: Facts) -> bool:
-    """Whether a restart can help. A worker cannot start without etcd, and a failing worker is better than none."""
+    """Whether a restart can help.
+
+    A worker cannot start without etcd or its coordinators, and a failing worker is better than none.
+    """
     if cause.reason is Reason.MODEL_COLLAPSED:
         return not collapses.describe_restart_obstacle(component, facts)
-    if not component.spec.keeps_state_in_etcd:
+    if not component.spec.keeps_state_in_etcd and not component.spec.uses_coordinator:
         return True
-    if not facts.etcd_available or facts.write_rejection is not None:
+    if not facts.etcd_available or facts.write_rejection is not None or component.fails_now(COORDINATOR_CHECK):
         return False
     if cause.reason is Reason.CHECK_FAILED and _may_recover_by_itself(facts):
         return False
@@ -432,6 +438,8 @@ def _get_stop_cause(component: ComponentView, facts: Facts) -> Cause:
         return replaced
     if etcd_nodes.has_left(component, facts):
         return etcd_nodes.LEFT_CAUSE
+    if coordinators.is_unused(component, facts):
+        return Cause(Reason.OPERATOR, "the cache has started with other coordinators")
     if _has_left_cache(component, facts):
         return Cause(Reason.OPERATOR, "leaves the ring: this node has no role any more")
     group = _get_group(component, facts)

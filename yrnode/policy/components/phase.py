@@ -22,6 +22,8 @@ def build_report(group: GroupView, facts: Facts) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
     phase, detail = _determine_phase(group, facts)
     report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
+    if any(member.spec.uses_coordinator for member in facts.list_members(group)):
+        report = replace(report, uses_coordinator=True)
     if phase is not Phase.READY:
         report = replace(report, history=facts.start_histories.get(group.name))
     if phase is Phase.STARTING:
@@ -70,7 +72,9 @@ def _determine_phase(group: GroupView, facts: Facts) -> tuple[Phase, str]:
     members = facts.list_members(group)
     running = [member for member in members if member.state in WITH_PROCESS]
     if group.kind is GroupKind.CACHE:
-        is_stopping = bool(running) and state is not GroupState.RUNNING
+        # A coordinator is not a member, but it would give its ring to the next generation.
+        parts = (part for part in facts.components.values() if part.spec.cache_group == group.name)
+        is_stopping = state is not GroupState.RUNNING and any(part.state in WITH_PROCESS for part in parts)
     else:
         remaining = (member for member in running if member.name not in group.record.recovery.lost_ranks)
         is_stopping = any(group.must_stop(c) or c.state is ComponentState.STOPPING for c in remaining)

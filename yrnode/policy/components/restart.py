@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
+from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, REJECTIONS, Cause, Reason
 from yrnode.model.facts import Facts, FactView, GroupView
 from yrnode.model.limits import END
 
@@ -73,7 +73,7 @@ def decide_restart(
     count = min(failure_count + 1, END - 1)
     limit = facts.settings.restart_limit
     is_damaged = cause.reason is Reason.DATA_CORRUPTED and count > DAMAGED_DATA_RESTARTS
-    if cause.reason is Reason.CONFIGURATION or is_damaged:
+    if cause.reason in REJECTIONS or is_damaged:
         return RestartDecision(cause, count, None)
     if exemption:
         delay_s = RETRY_DELAY_S if cause.reason is Reason.START_FAILED else 0.0

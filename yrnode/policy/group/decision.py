@@ -41,7 +41,16 @@ from yrnode.model.group import STARTED_AS, GroupKind, GroupOperation, GroupRecor
 from yrnode.model.lifecycle import FAILURE_RESET_S
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol, replacements
 from yrnode.policy.cluster.writes import write_records
-from yrnode.policy.components import cache, cached_blocks, component, escalation_steps, etcd_nodes, phase, restart
+from yrnode.policy.components import (
+    cache,
+    cached_blocks,
+    component,
+    coordinators,
+    escalation_steps,
+    etcd_nodes,
+    phase,
+    restart,
+)
 from yrnode.policy.group import cache_nodes, coupling, failed_starts, prerequisites, serving
 from yrnode.policy.ranks import engine_recovery, stall_limit
 from yrnode.policy.revisions import group_revision, trial
@@ -279,6 +288,7 @@ def _start_group_when_clean(group: GroupView, facts: Facts) -> WriteRecords | No
         rpc_port=next((port for port in ports if port is not None), None),
         etcd_data_id=facts.cluster.etcd_data_id if group.kind is GroupKind.CACHE else "",
         etcd_nodes=etcd_nodes.list_members(facts) if group.kind is GroupKind.CACHE else (),
+        coordinators=coordinators.choose_for_start(group, facts) if group.kind is GroupKind.CACHE else {},
         nodes=group.nodes,
         replacements=facts.revisions.replacements.count,
         started_at=facts.to_node_time(facts.now).wall,

@@ -19,6 +19,7 @@ from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
+from yrnode.policy.components.coordinators import find_outdated_list
 from yrnode.policy.components.etcd_nodes import find_outdated_endpoints
 from yrnode.policy.components.services import find_broken_service, list_dependent_groups
 from yrnode.policy.revisions.current import list_component_rollouts
@@ -101,7 +102,8 @@ def list_target_statuses(facts: Facts) -> list[TargetStatus]:
                 is_removed=revisions.get_layout(revisions.current, name) is None,
             )
             status = status if status.is_removed else _compare_with_current(status, revisions)
-            if layout.is_cache and (change := find_outdated_endpoints(record, facts)):
+            find_outdated = find_outdated_list if record.coordinators else find_outdated_endpoints
+            if layout.is_cache and (change := find_outdated(record, facts)):
                 status = replace(status, is_pending=True, changes=(*status.changes, change))
             statuses.append(status)
     if facts.cluster.fences:

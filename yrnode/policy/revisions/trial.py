@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.model.action import WriteRecords
-from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
+from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, REJECTIONS, Cause, Reason
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState
@@ -24,7 +24,7 @@ from yrnode.policy.ranks.stuck_starts import find_stuck_trial
 from yrnode.policy.revisions.withdrawal import is_serving
 
 MAX_FAILURES = 3
-_START_FAILURES = (Reason.CONFIGURATION, Reason.START_FAILED, Reason.START_TIMEOUT)
+_START_FAILURES = (*REJECTIONS, Reason.START_FAILED, Reason.START_TIMEOUT)
 _AFTER_FAILURE = (ComponentState.STOPPING, ComponentState.BACKOFF, ComponentState.FAILED)
 
 

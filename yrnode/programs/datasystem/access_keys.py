@@ -67,7 +67,7 @@ def _evaluate_report(result: CommandResult) -> list[Finding]:
         return [Finding.ok(NAME, "the worker accepts only clients with its access keys")]
     if result.error:
         return [Finding.warning(NAME, f"not checked: {result.error}").as_unchecked(timed_out=result.timed_out)]
-    return [_warn_of_open_worker(WITHOUT_KEYS, "set bin.dscli to the dscli of datasystem 0.8.1")]
+    return [_warn_of_open_worker(WITHOUT_KEYS, "set bin.dscli to the dscli of datasystem 0.10.1 or 0.8.1")]
 
 
 def _warn_of_open_worker(reason: str, advice: str) -> Finding:

@@ -1,6 +1,6 @@
 """Recognize a datasystem that was built for smaller memory pages than this host has.
 
-Its allocator, jemalloc, then prints one line when it is loaded. The worker aborts, and dscli goes on.
+Its allocator, jemalloc, then prints one line when it is loaded. The worker then aborts.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ def describe_abort(size: int) -> str:
 
 
 def evaluate_page_size(size: int, result: CommandResult) -> Finding:
-    """Check that the datasystem supports the host's page size. `result`: of `dscli --version`."""
+    """Check that the datasystem supports the host's page size. `result`: of the worker's `--version`."""
     if ERROR in result.stderr or ERROR in result.output:
         # The daemon starts nevertheless, so that a file without the cache can be applied.
         return replace(Finding.blocker(NAME, describe_abort(size), "", _ADVICE), may_fail_start=True)
     if result.error and size > SMALLEST:
-        message = f"{size} bytes, and dscli does not show whether it supports them"
+        message = f"{size} bytes, and the datasystem does not show whether it supports them"
         needed = f"{SMALLEST} bytes for the datasystem's public wheels"
         return Finding.warning(NAME, message, needed, f"if the worker aborts, {_ADVICE}")
     return Finding.ok(NAME, f"{size} bytes")

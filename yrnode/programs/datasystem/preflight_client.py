@@ -29,5 +29,5 @@ def check_datasystem_client(context: PreflightContext) -> list[Finding]:
         return [Finding.warning(NAME, f"the SDK of {python} could not be tested: {e}", "", advice).as_unchecked()]
     if not error:
         return [Finding.ok(NAME, "accepts the calls of the health checks")]
-    advice = "install a supported openyuanrong-datasystem, such as 0.8.1, and set bin.dscli to its dscli"
+    advice = "install a supported openyuanrong-datasystem, such as 0.10.1, and set bin.dscli to its dscli"
     return [Finding.blocker(NAME, f"the worker would never become ready: with {python}: {error}", "", advice)]

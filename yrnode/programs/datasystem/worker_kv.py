@@ -89,12 +89,19 @@ class SdkCheck(Check):
 
         `suffix`: see `RingMember`. Without it, the key is one of this node's worker if possible.
         """
-        answer = await helper.send_request({"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
+        answer = await self.send_request(helper, {"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
+        if isinstance(answer, CheckResult):
+            return answer
+        return fail(f"KV: {answer['error']}") if "error" in answer else ok("KV: set and get of a key")
+
+    async def send_request(self, helper: KvHelper, request: dict[str, Any]) -> dict[str, Any] | CheckResult:
+        """Return the helper's answer, or the result of the probe if the SDK could not make the call."""
+        answer = await helper.send_request(request)
         if answer is None:
             return unknown(f"no response from the SDK helper; see {self.params['log']}", no_verdict=1)
         if answer.get("incompatible"):
             return untestable(f"this version of the SDK does not accept yrnode's call: {answer['error']}")
-        return fail(f"KV: {answer['error']}") if "error" in answer else ok("KV: set and get of a key")
+        return answer
 
     async def close(self) -> None:
         if self._starting is not None:
@@ -114,8 +121,8 @@ class WorkerKvCheck(SdkCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         result = await super().probe(subject)
-        # Without the SDK, only etcd shows that a start is complete, and it may still list the previous worker.
-        if result.passes_gate and not subject.is_ready and not await _is_listening(self.params["address"]):
+        # Without the SDK, only the ring shows that a start is complete, and it may still list the previous worker.
+        if result.passes_gate and not subject.is_ready and not await is_listening(self.params["address"]):
             return unknown(f"the worker does not listen yet; {result.detail}")
         return result
 
@@ -128,7 +135,7 @@ class WorkerKvCheck(SdkCheck):
         return result
 
 
-async def _is_listening(address: str) -> bool:
+async def is_listening(address: str) -> bool:
     host, _, port = address.rpartition(":")
     try:
         _, writer = await asyncio.open_connection(host, port)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
+from yrnode.config.layout import get_coordinator_address
 from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
@@ -28,7 +29,10 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
 
 
 def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupLayout]:
-    return {CACHE_GROUP: GroupLayout(nodes, is_cache=True)} if cluster.datasystem.enabled else {}
+    if not cluster.datasystem.enabled:
+        return {}
+    addresses = {node: get_coordinator_address(cluster, node) for node in nodes}
+    return {CACHE_GROUP: GroupLayout(nodes, is_cache=True, coordinator_addresses=addresses)}
 
 
 def _copy_settings(source: Cluster, destination: Cluster) -> Cluster:
@@ -41,3 +45,5 @@ def _copy_settings(source: Cluster, destination: Cluster) -> Cluster:
 
 
 ROLLOUT = RolloutRules(_describe_targets, _build_layouts, copy_settings=_copy_settings)
+COORDINATOR_ROLLOUT = RolloutRules(lambda *_: {}, copy_settings=_copy_settings)
+"""The coordinators are a part of the workers' target."""

@@ -11,9 +11,9 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import DSCLI
 from yrnode.programs.base.spec.environment import find_program
+from yrnode.programs.base.spec.python_programs import find_versioned_name
 
 _COPY = re.compile(rf"(.*/{DSCLI}-[0-9a-f]{{12}})/bin/{DSCLI}")
-_VERSIONED_PYTHON = re.compile(r"python3\.\d+")
 
 
 @dataclass(frozen=True)
@@ -51,19 +51,9 @@ def is_copy(program: str) -> bool:
 
 def choose_copy(linked: CopiedDatasystem, interpreter: str) -> CopiedDatasystem:
     """Return `linked`, unless only other copies fit this Python, as for a revision with an earlier `bin.vllm`."""
-    python = _find_versioned_name(interpreter) if interpreter else ""
+    python = find_versioned_name(interpreter) if interpreter else ""
     if python in ("", linked.packages.parent.name):
         return linked
     copies = map(read_copy, linked.home.parent.glob(f"{DSCLI}-*/bin/{DSCLI}"))
     fitting = (copy for copy in copies if copy and copy.packages.parent.name == python)
     return max(fitting, key=lambda copy: copy.home.stat().st_mtime, default=linked)
-
-
-def _find_versioned_name(interpreter: str) -> str:
-    """Return the interpreter's name with its version, such as `python3.11`.
-
-    If a virtual environment has copied its interpreter, only its `lib` has that name.
-    """
-    program = Path(os.path.realpath(interpreter))
-    names = (path.name for path in (program, *program.parent.parent.glob("lib/python*")))
-    return next(filter(_VERSIONED_PYTHON.fullmatch, names), "")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 from collections.abc import Mapping
+from pathlib import Path
 
 WRAPPERS = ("env", "nice", "numactl", "taskset")
 """They only run the rest of their command line. Any other wrapper may have side effects, so it is never run."""
+_VERSIONED_PYTHON = re.compile(r"python3\.\d+")
 
 
 def find_python_command(program: tuple[str, ...], env: Mapping[str, str]) -> tuple[str, ...]:
@@ -70,3 +73,13 @@ def find_script_python(argv: tuple[str, ...]) -> str:
             except ValueError:
                 words = []
     return words[0] if words else "python3"
+
+
+def find_versioned_name(interpreter: str) -> str:
+    """Return the interpreter's name with its version, such as `python3.11`.
+
+    If a virtual environment has copied its interpreter, only its `lib` has that name.
+    """
+    program = Path(os.path.realpath(interpreter))
+    names = (path.name for path in (program, *program.parent.parent.glob("lib/python*")))
+    return next(filter(_VERSIONED_PYTHON.fullmatch, names), "")

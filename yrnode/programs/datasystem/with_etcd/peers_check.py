@@ -6,19 +6,15 @@ later versions only a missing registration shows which one it is.
 
 from __future__ import annotations
 
-import random
-
 from yrnode.model.check_params import PeersParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext
+from yrnode.programs.datasystem.ring_checks import blame_peer, choose_peers
+from yrnode.programs.datasystem.with_etcd.ring_checks import RingReader
 from yrnode.programs.datasystem.worker_kv import KvHelper, SdkCheck, create_key
-from yrnode.programs.datasystem.worker_ring import RingReader
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
-
-MAX_PEERS = 8
-"""The most peers in one probe, so that the load does not grow with the square of the number of nodes."""
 
 
 class WorkerPeersCheck(SdkCheck):
@@ -36,8 +32,7 @@ class WorkerPeersCheck(SdkCheck):
         try:
             members = await self._ring.read_members() or {}
             peers = [peer for peer in self.params["nodes"] if peer in members and members[peer].owns_keys]
-            random.shuffle(peers)
-            for peer in sorted(peers, key=lambda peer: peer != self._suspect)[:MAX_PEERS]:
+            for peer in choose_peers(peers, self._suspect):
                 result = await self._test_peer(helper, peer, members[peer].key_suffix)
                 if result.status is not CheckStatus.OK:
                     self._suspect = peer
@@ -48,14 +43,12 @@ class WorkerPeersCheck(SdkCheck):
 
     async def _test_peer(self, helper: KvHelper, peer: str, key_suffix: str) -> CheckResult:
         node = self.params["nodes"][peer]
-        problem = f"requests for keys on the worker on {node} ({peer}) fail"
-        advice = f"check that worker and the network to {node}"
         if not key_suffix:
-            registration = await self.context.store.get(self._keys.worker(peer))
-            return ok("") if registration else fail(f"{problem}: it is not registered; {advice}")
+            if await self.context.store.get(self._keys.worker(peer)):
+                return ok("")
+            problem = f"requests for keys on the worker on {node} ({peer}) fail: it is not registered"
+            return fail(f"{problem}; check that worker and the network to {node}")
         result = await self.test_key(helper, create_key(), key_suffix)
         if result.status is not CheckStatus.FAIL:
             return result
-        if (await self.test_key(helper, create_key())).status is not CheckStatus.OK:
-            return unknown("the keys of this node's worker fail too")
-        return fail(f"{problem}, those of this node work; {advice}")
+        return blame_peer(node, peer, await self.test_key(helper, create_key()))

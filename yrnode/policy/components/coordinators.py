@@ -1,0 +1,120 @@
+"""Decide which nodes run the coordinators of datasystem 0.10, and which workers must leave their ring.
+
+Every worker and coordinator has the list of all coordinators on its command line. Two lists could mean two rings. So
+the start of the cache stores the list in its record, and all processes of that generation get that one, whatever has
+become of `etcd.nodes` since. A record without a list means that the workers meet in etcd, as before 0.10.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
+from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.layout import CACHE_GROUP, COORDINATOR, choose_coordinators
+from yrnode.model.lifecycle import PAST_STARTUP, Tier
+from yrnode.model.revision import ConfigChange
+from yrnode.policy.components import etcd_nodes
+from yrnode.policy.components.etcd_member import get_quorum_size
+
+HEAD_START_S = 10.0
+"""When the cache starts, a worker waits at most this long for the coordinator of its node."""
+
+
+def choose_for_start(cache: GroupView, facts: Facts) -> dict[str, str]:
+    """Return the coordinators of a cache that starts now. There are none unless most workers need them."""
+    needs = _list_needs(cache, facts)
+    return _choose(facts) if 2 * sum(needs.values()) > len(needs) else {}
+
+
+def _choose(facts: Facts) -> dict[str, str]:
+    addresses = facts.group_layouts[CACHE_GROUP].coordinator_addresses
+    members = [node for node in etcd_nodes.list_members(facts) if node in addresses]
+    workers = [node for node in addresses if node not in facts.cluster.fences]
+    return {node: addresses[node] for node in choose_coordinators(members, workers)}
+
+
+def _list_needs(cache: GroupView, facts: Facts) -> dict[str, bool]:
+    """Return by node whether its worker needs a coordinator, if it has reported for this generation."""
+    reports = facts.cluster.phase_reports(cache.name).items()
+    nodes = facts.group_layouts[cache.name].node_set
+    generation = cache.record.generation
+    return {node: r.uses_coordinator for node, r in reports if r.generation == generation and node in nodes}
+
+
+def is_unused(component: ComponentView, facts: Facts) -> bool:
+    """Whether it is a coordinator that the cache's record does not name."""
+    return component.tier is Tier.COORDINATOR and facts.node_name not in facts.groups[CACHE_GROUP].record.coordinators
+
+
+def is_starting_first(worker: ComponentView, cache: GroupView, facts: Facts) -> bool:
+    """Whether the worker lets the coordinator of its node start first."""
+    own = facts.components.get(COORDINATOR)
+    if own is None or own is worker or not own.should_run or own.state in PAST_STARTUP:
+        return False
+    return facts.now < cache.record_read_at + HEAD_START_S
+
+
+def find_other_release(worker: ComponentView, facts: Facts) -> Cause | None:
+    """Return why the worker cannot join the running cache, if its datasystem is of the other generation."""
+    record = facts.groups[CACHE_GROUP].record if worker.spec.cache_group else None
+    if record is None or worker.tier is not Tier.CACHE or record.state is not GroupState.RUNNING:
+        return None
+    if worker.spec.uses_coordinator == bool(record.coordinators):
+        return None
+    own = worker.spec.release or "of an unknown release"
+    others = "0.10 or later" if record.coordinators else "a release before 0.10"
+    message = f"cannot start: this node has datasystem {own}, but the cache runs {others}"
+    return Cause(Reason.WRONG_DATASYSTEM, message, "", worker.name)
+
+
+def find_restart_cause(cache: GroupView, facts: Facts) -> Cause | None:
+    """Return why the cache cannot go on with the coordinators of its record, if it cannot."""
+    chosen = cache.record.coordinators
+    fences = facts.cluster.fences
+    nodes = facts.group_layouts[cache.name].node_set
+    addresses = facts.group_layouts[cache.name].coordinator_addresses
+    moved = {node for node in chosen if addresses.get(node, chosen[node]) != chosen[node]}
+    gone = [node for node in chosen if node not in nodes or node in fences or node in moved]
+    if gone and len(chosen) - len(gone) < get_quorum_size(len(chosen)):
+        return Cause(Reason.RING_LOST, f"the coordinator on {', '.join(gone)} cannot return at its address")
+    if not any(find_other_release(worker, facts) for worker in facts.list_members(cache)):
+        return None
+    needs = _list_needs(cache, facts)
+    if nodes - fences.keys() <= needs.keys() and bool(chosen) not in needs.values():
+        return Cause(Reason.RING_LOST, "all nodes have another release of the datasystem now")
+    return None
+
+
+def find_outdated_list(record: GroupRecord, facts: Facts) -> ConfigChange | None:
+    """Return how a restart of the cache would change its coordinators, if they would then outlive more losses."""
+    if record.state is not GroupState.RUNNING or not record.coordinators:
+        return None
+    remaining = record.coordinators.keys() & facts.group_layouts[CACHE_GROUP].coordinator_addresses.keys()
+    chosen = _choose(facts)
+    is_outdated = len(remaining) < max(len(chosen), len(record.coordinators))
+    return ConfigChange("coordinators", list(record.coordinators), list(chosen)) if is_outdated else None
+
+
+def list_ended_workers(facts: Facts) -> list[str]:
+    """Return the nodes whose workers have ended for a long time, if this node is to take them out of the ring.
+
+    A killed worker stays in it until its timeouts have passed, and its keys fail meanwhile.
+    """
+    cache = facts.groups.get(CACHE_GROUP)
+    if cache is None or not cache.record.coordinators or cache.record.state is not GroupState.RUNNING:
+        return []
+    reports = facts.cluster.phase_reports(CACHE_GROUP)
+    first_ready = next((node for node in cache.nodes if node in reports and reports[node].phase is Phase.READY), "")
+    if not facts.cluster_synced or first_ready != facts.node_name:
+        return []
+    stopped = {node for node, report in reports.items() if report.phase is Phase.STOPPED}
+    refusing = {node for node, absence in facts.absent_nodes.items() if absence.connection is Connection.REFUSED}
+    fenced = facts.cluster.fences.keys() - facts.cluster.nodes.keys()
+    return sorted((stopped | refusing | fenced) & {*cache.nodes, *cache.record.nodes})
+
+
+def format_addresses(coordinators: Mapping[str, str]) -> str:
+    """Return the list as the datasystem's flags take it."""
+    return ",".join(coordinators.values())
