@@ -197,7 +197,7 @@ class ComponentSpec:
     is_dormant: bool = False
     """It is a coordinator on a node that the cluster file does not choose, but that the cache's record may name."""
     release: str = ""
-    """For a worker or coordinator: the release of the datasystem that was installed when this was built, if it is known."""
+    """For a worker or coordinator: the release of the datasystem, if it is known."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
     instances_dir: Path | None = None
