@@ -49,6 +49,7 @@ etcd:
   args: {snapshot-count: 10000}
 datasystem:
   enabled: true
+  version: 0.10.1
   port: 18481
   shared_memory: 512000MB
   node_timeout: 30s

@@ -155,3 +155,15 @@ def test_the_agent_survives_an_error_in_a_call_without_arguments():
         with pytest.raises(CommandFailed, match="get_python: Bad file descriptor"):
             connection.call(agent.get_python)
         assert connection.call(agent.find, "/") == ["/"]
+
+
+def test_the_coordinators_port_is_needed_only_by_a_datasystem_that_has_one():
+    cluster = build_cluster()
+    assert not [c for c in choose_connections(cluster, cluster.nodes) if c.port == 31511]
+    found = [c for c in choose_connections(cluster, cluster.nodes, has_coordinator=True) if c.port == 31511]
+    assert {c.target for c in found} == {"n0", "n1", "n2"}
+    assert {c.source for c in found if c.target == "n0"} == {"n1", "n2", "n3"}
+    closed = dict.fromkeys(found, CLOSED)
+    for serves_with_it, severity in ((False, "blocker"), (True, "warning")):
+        findings = evaluate_connections(cluster, closed, cluster, serves_with_coordinator=serves_with_it)
+        assert {finding.severity for finding in findings} == {severity}

@@ -20,6 +20,15 @@ _SEVERAL_OPTIONS = re.compile(r"(?!-e|--env|--label|--health-cmd)-.*\s--?[A-Za-z
 _RESERVED_OPTIONS = ("--name", "--restart", "--entrypoint", "--rm", "--detach")
 
 
+def name_release_link(version: str) -> str:
+    """Return the name under which the hosts have the copy of the release in `datasystem.version`."""
+    return f"{DSCLI}-{version}"
+
+
+def get_linked_program(link: str) -> str:
+    return DSCLI if link.startswith(name_release_link("")) else link
+
+
 def normalize_options(words: Iterable[str]) -> tuple[str, ...]:
     """Write each option of `docker run` as one word, so that options can be compared. Raises ValueError."""
     options: list[str] = []
@@ -64,7 +73,7 @@ class Deploy(Model):
     programs: dict[_Program, FilePath] = Field(default={})
     """Programs to copy from the machine that deploys: for etcd, vllm-router, keepalived or nft, an executable or a
     directory of wheels. For dscli, a wheel of the datasystem or a directory with one, which workers and ranks then
-    use instead of the image's or the locked one."""
+    use instead of the image's or the locked one. Another release than the running one needs `datasystem.version`."""
     packages: FilePath | None = None
     """A directory with the wheels of yrnode's dependencies and of the datasystem, on the machine that deploys. When
     left out, that machine downloads them."""

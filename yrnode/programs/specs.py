@@ -17,6 +17,7 @@ from yrnode.programs import health_checks
 from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
+from yrnode.programs.base.spec.datasystem_release import select_release
 from yrnode.programs.base.spec.host import Host, KeyOrigin
 from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
 from yrnode.programs.registry import PROGRAMS
@@ -49,6 +50,7 @@ def create_hosts(
     keys = _load_keys_for_command(cluster, nodes[0], caller_env)
     engine_env, origin = evaluate_engine_env(keys, nodes[0], sources, env)
     skipped = [name for name, _ in list_commands([entry for entry in cluster.env_from if entry not in sources])]
+    cluster = select_release(cluster, caller_env)
     copied = find_copied_datasystem(cluster, caller_env)
     hosts = []
     for node in nodes:

@@ -33,7 +33,7 @@ NO_LIBRARY = replace(Finding.warning("library", "it does not load"), advises_aga
 
 @pytest.fixture(autouse=True)
 def _stage_nothing(monkeypatch):
-    monkeypatch.setattr("yrnode.deploy.init.draft.stage_datasystem", lambda *_: None)
+    monkeypatch.setattr("yrnode.deploy.init.draft.stage_first_datasystem", lambda *_: None)
 
 
 def create_machine(number, with_cache=(), without_cache=(), *, config=None, release=""):

@@ -399,7 +399,7 @@ def test_new_members_make_only_the_cache_pending() -> None:
     assert two.decide_revisions() == {}
     ((_, effect),) = describe_effects(diff_clusters(old, new), two.old, two.create_snapshot())
     assert effect.startswith("b and c join now")
-    assert effect.endswith("restart with a rollout of cache")
+    assert effect.endswith("restart with a rollout of cache (the cache starts empty)")
     # A worker that restarts for another reason gets all endpoints.
     assert "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379" in two.state.components["worker"].spec.argv
     busy = list_busy_targets(list_target_statuses(two.create_snapshot()), ())

@@ -18,6 +18,7 @@ from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.grouping import group_pairs
+from yrnode.model.layout import COORDINATOR
 from yrnode.programs.base.preflight.finding import Finding
 
 CONNECT_TIMEOUT_S = 4.0
@@ -32,9 +33,14 @@ def check_connections(hosts: ConnectedHosts, _options: CheckOptions) -> list[Fin
 
     The hosts must have been inspected.
     """
-    results, failures = probe_connections(hosts.cluster, [node.machine for node in hosts.nodes])
+    machines = [node.machine for node in hosts.nodes]
+    has_coordinator = any(COORDINATOR in node.inspection.kinds for node in hosts.nodes)
+    results, failures = probe_connections(hosts.cluster, machines, has_coordinator=has_coordinator)
     dispensable = {name for node in hosts.nodes if node.status for name in find_dispensable_nodes(node.status)}
-    findings = evaluate_connections(hosts.cluster, results, _find_serving_revision(hosts), dispensable)
+    runs_coordinator = any(COORDINATOR in node.status["components"] for node in hosts.nodes if node.status)
+    findings = evaluate_connections(
+        hosts.cluster, results, _find_serving_revision(hosts), dispensable, serves_with_coordinator=runs_coordinator
+    )
     untested = format_by_node((name, f"its connections were not tested: {why}") for name, why in failures.items())
     return [*findings, *(Finding.warning(NAME, line).as_unchecked() for line in untested)]
 
@@ -48,7 +54,7 @@ def _find_serving_revision(hosts: ConnectedHosts) -> Cluster | None:
 
 
 def probe_connections(
-    cluster: Cluster, machines: Sequence[StagedMachine]
+    cluster: Cluster, machines: Sequence[StagedMachine], *, has_coordinator: bool = False
 ) -> tuple[dict[NeededConnection, Reachability], dict[str, str]]:
     """Send test packets between the hosts. Return each connection's result, and the error of each untested node."""
     failures: dict[str, str] = {}
@@ -65,7 +71,7 @@ def probe_connections(
         run_on_all([machine for machine in machines if machine.name in arguments], call)
         return replies
 
-    needed = choose_connections(cluster, [machine.name for machine in machines])
+    needed = choose_connections(cluster, [machine.name for machine in machines], has_coordinator=has_coordinator)
     ports = group_pairs((connection.target, connection.port) for connection in needed)
     free = call_agents(packets.start_capture, {name: [ports[name]] for name in ports})
     outgoing = group_pairs((c.source, c) for c in needed if c.port in free.get(c.target, ()))

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
-from yrnode.config.ports import PortUsage, list_node_ports
+from yrnode.config.ports import COORDINATOR, PortUsage, list_node_ports
 from yrnode.deploy.agent.packets import VRRP
 from yrnode.model.grouping import group_pairs
 
@@ -41,9 +41,12 @@ class NeededConnection:
     is_required: bool
 
 
-def list_port_needs(cluster: Cluster) -> Iterator[PortNeed]:
+def list_port_needs(cluster: Cluster, *, has_coordinator: bool = False) -> Iterator[PortNeed]:
+    """`has_coordinator` depends on the release of the datasystem, which the cluster file does not show."""
     for node in cluster.nodes:
         for usage in list_node_ports(cluster, node):
+            if usage.what == COORDINATOR and not has_coordinator:
+                continue
             ports = range(usage.first, usage.last + 1)
             for sources, is_required in _list_clients(cluster, node, usage):
                 yield PortNeed(node, ports, usage.what, sources, is_required)
@@ -61,7 +64,7 @@ def _list_clients(cluster: Cluster, node: str, usage: PortUsage) -> Iterator[tup
         case _ if usage.hccl:
             # HCCL may need only some of its ports.
             yield layout.list_group_nodes(cluster.groups[usage.group]), False
-        case ("etcd", "client_port") | ("datasystem", "port"):
+        case ("etcd", "client_port") | ("datasystem", "port" | "coordinator_port"):
             yield tuple(cluster.nodes), True
         case ("etcd", "peer_port"):
             yield layout.list_etcd_nodes(cluster), True
@@ -113,11 +116,13 @@ def _list_vrrp_needs(routers: Sequence[str]) -> Iterator[PortNeed]:
             yield PortNeed(target, [VRRP], "failover of router.address", (routers[index - 1],), is_required=False)
 
 
-def choose_connections(cluster: Cluster, nodes: Collection[str]) -> list[NeededConnection]:
+def choose_connections(
+    cluster: Cluster, nodes: Collection[str], *, has_coordinator: bool = False
+) -> list[NeededConnection]:
     """Choose the connections to test between `nodes`. They cover each port, and each client for each purpose."""
     addresses = {name: cluster.nodes[name].address for name in nodes}
     tested = {name for name, address in addresses.items() if not layout.is_loopback(address)}
-    needs = [need for need in list_port_needs(cluster) if need.target in tested]
+    needs = [need for need in list_port_needs(cluster, has_coordinator=has_coordinator) if need.target in tested]
     chosen: dict[tuple[str, str, int], NeededConnection] = {}
     for (_, sources), alike in group_pairs(((need.purpose, need.sources), need) for need in needs).items():
         clients = [name for name in dict.fromkeys(sources) if name in tested]
@@ -139,9 +144,12 @@ def _sample_clients(clients: Sequence[str], index: int, targets: int) -> list[st
     return [clients[(index * count + offset) % len(clients)] for offset in range(count)]
 
 
-def select_needed(cluster: Cluster, connections: Iterable[NeededConnection]) -> set[NeededConnection]:
+def select_needed(
+    cluster: Cluster, connections: Iterable[NeededConnection], *, has_coordinator: bool = False
+) -> set[NeededConnection]:
     """Return those of the connections that `cluster` uses too. A required one counts only if it requires it too."""
-    needs = group_pairs(((need.target, port), need) for need in list_port_needs(cluster) for port in need.ports)
+    listed = list_port_needs(cluster, has_coordinator=has_coordinator)
+    needs = group_pairs(((need.target, port), need) for need in listed for port in need.ports)
     return {
         connection
         for connection in connections

@@ -52,6 +52,8 @@ def evaluate_connections(
     results: Mapping[NeededConnection, Reachability],
     serving: Cluster | None,
     dispensable: Collection[str] = (),
+    *,
+    serves_with_coordinator: bool = False,
 ) -> list[Finding]:
     """Return a blocker for each host at which a required connection is closed, and warnings for the other failures.
 
@@ -60,7 +62,7 @@ def evaluate_connections(
     by_result = group_pairs((result, connection) for connection, result in results.items())
     closed = by_result.get(Reachability.CLOSED, [])
     required = [c for c in closed if c.is_required and c.source not in dispensable and c.target not in dispensable]
-    old = select_needed(serving, required) if serving else set()
+    old = select_needed(serving, required, has_coordinator=serves_with_coordinator) if serving else set()
     blocked = {connection.target for connection in required if connection not in old}
     tolerated = {connection.target for connection in old} - blocked
 

@@ -89,6 +89,13 @@ class Container:
         prefix = (self.runtime.name, "run", "--rm", *options, "--entrypoint=env", image)
         return Shell(self.runtime.host.connection, prefix, is_temporary=True)
 
+    def enter_present(self) -> Shell:
+        """Return a shell in the container that the host has now, or in a throwaway one like it if that is stopped."""
+        present = self.found.replaced or self.found.current
+        if present is None or present is self.found.active:
+            return self.enter_running()
+        return Container(self.runtime, self.found, Goal(present.spec)).enter_temporary()
+
     def use_paths(self, request: ContainerRequest, paths: NodePaths) -> None:
         self.goal = _build_goal(self.runtime, self.spec, request, paths, self.found)
 

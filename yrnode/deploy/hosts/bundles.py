@@ -10,24 +10,28 @@ import os
 import threading
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
 
 from packaging.utils import parse_wheel_filename
+from packaging.version import Version
 
 from yrnode import __version__
 from yrnode.config.deploy import DSCLI
 from yrnode.config.paths import INSTALL_DIR
 from yrnode.deploy.ssh import wheels
-from yrnode.deploy.ssh.wheels import Platform
+from yrnode.deploy.ssh.wheels import Pin, Platform
 from yrnode.model.errors import CommandFailed
 from yrnode.util.shipped import PACKAGE, SHIPPED, find_shipped
 
 YRNODE = "yrnode"
 DATASYSTEM = "openyuanrong-datasystem"
-_DATASYSTEM_GLIBC = 34
-"""The minor version of glibc that most of the datasystem's locked wheels need."""
+_LATEST_GLIBC = 35
+"""The minor version of glibc that the wheels of the latest locked datasystem need."""
+_EARLIER_GLIBC = 34
+_EARLIER_PYTHONS = ("3.10", "3.11", "3.12")
+"""The earlier locked datasystem has wheels for these, although the lock names it only where the latest has none."""
 
 
 @dataclass(frozen=True)
@@ -67,9 +71,23 @@ class Bundles:
         named = ((name, path) for name, path in self.programs.items() if name != DSCLI)
         return [self._build_once(name, platform, partial(_build_program, name, path)) for name, path in named]
 
-    def build_datasystem(self, platform: Platform) -> Bundle:
+    def build_datasystem(self, platform: Platform, release: str) -> Bundle:
         """Build the datasystem's bundle. `platform` is that of the ranks, which import the client from it."""
-        return self._build_once(DSCLI, platform, self._build_datasystem)
+        return self._build_once(f"{DSCLI} {release}", platform, partial(self._build_datasystem, release))
+
+    def list_given_datasystems(self, platform: Platform) -> tuple[str, ...]:
+        """Return the releases of the operator's wheels, newest first. Raises CommandFailed if none of them fits."""
+        return tuple(self._find_given_datasystems(platform))
+
+    def list_locked_datasystems(self, platform: Platform) -> tuple[str, ...]:
+        """Return the locked releases for the platform, newest first. Offline, those count that are at hand."""
+        pins = _list_datasystem_pins(platform)
+        at_hand = []
+        for pin in pins if self._packages else ():
+            with contextlib.suppress(CommandFailed):
+                self._find_locked_datasystem(platform, pin.version)
+                at_hand.append(pin)
+        return tuple(pin.version for pin in at_hand or pins)
 
     def _build_once(self, name: str, platform: Platform, build: Callable[[Platform], Bundle]) -> Bundle:
         with self._lock:
@@ -82,27 +100,43 @@ class Bundles:
             raise result
         return result
 
-    def _build_datasystem(self, platform: Platform) -> Bundle:
+    def _build_datasystem(self, release: str, platform: Platform) -> Bundle:
         """Bundle only the datasystem's own wheel, because its dependencies would hide packages of the ranks."""
-        given = self.programs.get(DSCLI)
-        wheel = _select_given_datasystem(given, platform) if given else self._find_locked_datasystem(platform)
-        return _bundle_wheels(DSCLI, [wheel])
+        given = self._find_given_datasystems(platform).get(release)
+        return _bundle_wheels(DSCLI, [given or self._find_locked_datasystem(platform, release)])
 
-    def _find_locked_datasystem(self, platform: Platform) -> Path:
-        pins = wheels.parse_pins(find_shipped("packaging/requirements/local.txt").read_text())
-        pin = next(pin for pin in pins if pin.name == DATASYSTEM)
+    def _find_given_datasystems(self, platform: Platform) -> dict[str, Path]:
+        if (path := self.programs.get(DSCLI)) is None:
+            return {}
+        usable = filter(platform.can_run, path.glob("*.whl") if path.is_dir() else [path])
+        named = sorted((*parse_wheel_filename(wheel.name)[:2], wheel) for wheel in usable)
+        if found := {str(version): wheel for name, version, wheel in reversed(named) if name == DATASYSTEM}:
+            return found
+        needed = f"{DATASYSTEM} for the ranks' {platform} with glibc 2.{platform.glibc}"
+        raise CommandFailed(f"{path}: {DSCLI} needs a wheel of {needed}, under its original file name")
+
+    def _find_locked_datasystem(self, platform: Platform, release: str) -> Path:
+        pins = _list_datasystem_pins(platform)
         own_wheel = f"specify your own wheel in deploy.programs.{DSCLI}"
-        if not platform.matches(pin.marker):
-            raise CommandFailed(f"datasystem {pin.version} has no wheel for {platform}; {own_wheel}")
+        if pins and not release:
+            raise CommandFailed("the other hosts' datasystem does not report its release; install the same one here")
+        pin = next((pin for pin in pins if pin.version == release), None)
+        if pin is None:
+            subject = f"datasystem {release}" if release else "the datasystem"
+            raise CommandFailed(
+                f"yrnode has no wheel of {subject} for {platform} with glibc 2.{platform.glibc}; {own_wheel}"
+            )
         try:
-            directory = self._packages or wheels.download_wheels([pin], platform, _get_cache_dir() / DATASYSTEM)
+            cache = _get_cache_dir() / DATASYSTEM / release
+            directory = self._packages or wheels.download_wheels([pin], platform, cache)
             return wheels.select_wheels([DATASYSTEM], [pin], platform, directory)[0]
         except CommandFailed as e:
-            if platform.glibc < _DATASYSTEM_GLIBC:
+            if platform.glibc < _EARLIER_GLIBC:
                 raise CommandFailed(f"{e}; glibc 2.{platform.glibc} may be too old for it, so {own_wheel}") from None
-            systems = (f"--platform manylinux_2_{minor}_{platform.machine}" for minor in (28, _DATASYSTEM_GLIBC))
+            minors = (28, _EARLIER_GLIBC, _LATEST_GLIBC)
+            systems = (f"--platform manylinux_2_{minor}_{platform.machine}" for minor in minors)
             options = f"--no-deps --python-version {platform.python} {' '.join(systems)}"
-            command = f"pip download {options} {DATASYSTEM}=={pin.version}"
+            command = f"pip download {options} {DATASYSTEM}=={release}"
             place = "put it there" if self._packages else f"pass --program {DSCLI}=FILE"
             raise CommandFailed(f"{e}; get the wheel with {command}, and {place}") from None
 
@@ -131,14 +165,13 @@ def _get_cache_dir() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / YRNODE
 
 
-def _select_given_datasystem(path: Path, platform: Platform) -> Path:
-    """Return the newest datasystem wheel for the platform. `path` is a wheel, or a directory of wheels."""
-    usable = filter(platform.can_run, path.glob("*.whl") if path.is_dir() else [path])
-    found = [wheel for wheel in usable if parse_wheel_filename(wheel.name)[0] == DATASYSTEM]
-    if not found:
-        needed = f"{DATASYSTEM} for the ranks' {platform} with glibc 2.{platform.glibc}"
-        raise CommandFailed(f"{path}: {DSCLI} needs a wheel of {needed}, under its original file name")
-    return max(found, key=lambda wheel: parse_wheel_filename(wheel.name)[1])
+def _list_datasystem_pins(platform: Platform) -> list[Pin]:
+    """Return the locked releases that have a wheel for the platform, newest first and without their markers."""
+    pins = wheels.parse_pins(find_shipped("packaging/requirements/local.txt").read_text())
+    *earlier, latest = sorted((pin for pin in pins if pin.name == DATASYSTEM), key=lambda pin: Version(pin.version))
+    fitting = [latest] if platform.matches(latest.marker) and platform.glibc >= _LATEST_GLIBC else []
+    fitting += earlier if platform.python in _EARLIER_PYTHONS else []
+    return [replace(pin, marker="") for pin in fitting]
 
 
 def _build_program(name: str, path: Path, platform: Platform) -> Bundle:

@@ -12,10 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.deploy import DSCLI, name_release_link
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR
+from yrnode.deploy.hosts.datasystem import list_versions, observe_host, stage_datasystems
+from yrnode.deploy.hosts.datasystem_choice import DatasystemHost, choose_defaults
 from yrnode.deploy.hosts.files import SECRET, Certificates, File, list_named_files, read_named_files
 from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes, is_absent
@@ -123,7 +126,8 @@ def connect_hosts(
     nodes = [DeployedNode(machine, cluster) for machine in machines]
     with tempfile.TemporaryDirectory() as scratch, connect_all(machines, needs_all=needs_all) as failures:
         connected = [node for node in nodes if node.name not in failures]
-        if secures or is_secured(run_on_all(connected, partial(_read_current_revision, cluster)).values()):
+        revisions = run_on_all(connected, partial(_read_current_revision, cluster))
+        if secures or is_secured(revisions.values()):
             cluster = secure_for_host(cluster)
         for node in nodes:
             node.is_secured = cluster.is_secured
@@ -135,8 +139,34 @@ def connect_hosts(
             _require_copies(hosts, name, path)
         _choose_files(hosts)
         report(f"checking {shorten_names([node.name for node in hosts.nodes])}")
-        hosts.run_or_leave_out(lambda node: node.prepare(file.text))
+        hosts.run_or_leave_out(DeployedNode.prepare)
+        _stage_datasystems(hosts, revisions)
         yield hosts
+
+
+def _stage_datasystems(hosts: ConnectedHosts, revisions: Mapping[str, Revision | None]) -> None:
+    """Choose the cluster's datasystem from what all hosts have, and stage it. `revisions` are the nodes' own."""
+    latest = max(filter(None, revisions.values()), key=lambda revision: revision.number, default=None)
+    running = None
+    # The inspection reports a revision that cannot be read.
+    with contextlib.suppress(UsageError):
+        running = parse_for_host(latest.text, is_stored=True) if latest else None
+    versions = list_versions(hosts.cluster, running)
+    if not versions:
+        return
+    observed: dict[str, DatasystemHost] = {}
+
+    def observe(node: DeployedNode) -> None:
+        has_run_cache = bool(revisions[node.name] and running and running.datasystem.enabled)
+        machine = node.successor or node.machine
+        observed[node.name] = observe_host(machine, hosts.cluster, hosts.file.text, has_run_cache=has_run_cache)
+
+    def stage(node: DeployedNode) -> None:
+        stage_datasystems(node.successor or node.machine, observed[node.name], defaults[node.name], versions)
+
+    hosts.run_or_leave_out(observe)
+    defaults = choose_defaults([observed[node.name] for node in hosts.nodes], versions)
+    hosts.run_or_leave_out(stage)
 
 
 def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
@@ -173,7 +203,9 @@ def _require_copies(hosts: ConnectedHosts, program: str, path: Path) -> None:
             return True
         # Another path may stand for another version.
         is_same = source == hosts.cluster.deploy.programs[program]
-        return not (is_same and node.machine.host.list_existing(PROGRAMS_DIR / program))
+        version = hosts.cluster.datasystem.version
+        links = [program, name_release_link(version)] if program == DSCLI and version else [program]
+        return not (is_same and node.machine.host.list_existing(*(PROGRAMS_DIR / link for link in links)))
 
     problem = f"deploy.programs.{program}: {path} is not a file or directory"
     lacking = [name for name, lacks in run_on_all(hosts.nodes, lacks_copy).items() if lacks]

@@ -18,6 +18,7 @@ from pydantic import TypeAdapter
 from pydantic_core import to_json
 
 from yrnode import __version__
+from yrnode.config.deploy import DSCLI, get_linked_program
 from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR, VERSION_LINK
 from yrnode.config.programs import ETCD_WHEEL
 from yrnode.deploy import on_host
@@ -81,7 +82,7 @@ class StagedMachine:
         self.platform = Platform("{}.{}".format(*sys.version_info), platform.machine())
         self.stage = INSTALL_DIR / "stage"
         self.homes: dict[str, Path] = {}
-        """The directory that each program has after the installation, by its name."""
+        """The directory that each program has after the installation, by the name of its link."""
         self._staged: dict[Path, Path] = {}
         """Maps a directory of `homes` to the directory on the stage that has its content until the installation."""
         self._scripts: dict[Path, Bundle] = {}
@@ -110,7 +111,7 @@ class StagedMachine:
         return self.programs | self.own_programs
 
     def _locate(self, name: str) -> Path:
-        return self._staged.get(self.homes[name], self.homes[name]) / "bin" / name
+        return self._staged.get(self.homes[name], self.homes[name]) / "bin" / get_linked_program(name)
 
     def prepare(self, paths: NodePaths) -> None:
         """Choose the host's container, which mounts `paths`, and stage the programs that the host lacks."""
@@ -121,8 +122,8 @@ class StagedMachine:
         for bundle in self.supplies.bundles.build_programs(self.platform):
             self.stage_bundle(bundle, python, self.platform)
         for name, path in self.supplies.kept_programs.items():
-            # A new image may have another Python than the copy.
-            if self.shell.query("env", PROGRAMS_DIR / name, _choose_test_flag(name)) is None:
+            # A new image may have another Python than the copy. That of the datasystem is compared with the ranks'.
+            if name != DSCLI and self.shell.query("env", PROGRAMS_DIR / name, _choose_test_flag(name)) is None:
                 raise CommandFailed(f"its copy of {name} does not run, and {path} is not on this machine")
         if found:
             self._copy_host_programs()
@@ -158,15 +159,21 @@ class StagedMachine:
         self.stage_bundle(self.supplies.bundles.build_yrnode(self.platform), python, self.platform)
         return python
 
-    def stage_bundle(self, bundle: Bundle, python: str, target: Platform) -> None:
-        """Unpack a program on the stage, unless it is already installed. `target` is the platform of `python`."""
-        if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
+    def stage_bundle(self, bundle: Bundle, python: str, target: Platform, link: str = "") -> None:
+        """Unpack a program on the stage, unless it is already installed.
+
+        `target` is the platform of `python`. `link` is the name by which the daemon finds it, if that is not its own.
+        """
+        link = link or bundle.name
+        if directory := self._reserve(link, f"{bundle.digest} {python}"):
             try:
                 self._unpack(bundle, python, target, directory)
-                if bundle.name != YRNODE:
-                    self._try_program(bundle.name)
+                if bundle.entry:
+                    self._scripts[self.homes[link]] = bundle
+                if link != YRNODE:
+                    self._try_program(link)
             except CommandFailed:
-                del self._staged[self.homes.pop(bundle.name)]
+                del self._staged[self.homes.pop(link)]
                 raise
 
     def _try_program(self, name: str) -> None:
@@ -181,7 +188,7 @@ class StagedMachine:
         Return where to unpack it on the stage, or None if it is already installed or staged.
         """
         digest = hashlib.sha256(content.encode()).hexdigest()[:12]
-        prefix = f"venvs/{__version__}" if name == YRNODE else f"programs/{name}"
+        prefix = f"venvs/{__version__}" if name == YRNODE else f"programs/{get_linked_program(name)}"
         home = self.homes[name] = INSTALL_DIR / f"{prefix}-{digest}"
         if home in self._staged or self.host.list_existing(home):
             return None
@@ -195,7 +202,6 @@ class StagedMachine:
             packages = directory / f"lib/python{target.python}/site-packages"
             for archive in bundle.files:
                 self.connection.call(agent.unzip, packages, data=archive)
-            self._scripts[self.homes[bundle.name]] = bundle
         self._write_program(bundle, directory, directory)
 
     def _write_program(self, bundle: Bundle, directory: Path, home: Path) -> None:
@@ -233,7 +239,10 @@ class StagedMachine:
 
     def list_new_programs(self) -> list[str]:
         links = {name: self.connection.call(agent.read_link, PROGRAMS_DIR / name) for name in self.programs}
-        return [name for name, target in links.items() if target != str(self.homes[name] / "bin" / name)]
+        return [name for name, target in links.items() if target != str(self._get_installed(name))]
+
+    def _get_installed(self, name: str) -> Path:
+        return self.homes[name] / "bin" / get_linked_program(name)
 
     def install(self) -> None:
         """Move the staged programs into the installation, and link them. The daemon still has its earlier version."""

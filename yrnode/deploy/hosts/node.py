@@ -21,7 +21,6 @@ from yrnode.deploy.containers.container_state import CURRENT, list_return_moves
 from yrnode.deploy.containers.container_unit import has_active_unit, install_unit
 from yrnode.deploy.containers.host_command import build_host_command
 from yrnode.deploy.hosts.bundles import YRNODE
-from yrnode.deploy.hosts.datasystem import stage_datasystem
 from yrnode.deploy.hosts.files import PUBLIC, File
 from yrnode.deploy.hosts.health import is_drained_by_deploy
 from yrnode.deploy.hosts.machine import StagedMachine
@@ -122,11 +121,10 @@ class DeployedNode:
         """The node's container. Use this only for a node that has one."""
         return cast("Container", self.machine.container)
 
-    def prepare(self, text: str) -> None:
-        """Stage the node's programs, and refuse a host that cannot be managed. `text` is that of the cluster file."""
+    def prepare(self) -> None:
+        """Stage the node's programs except the datasystem, and refuse a host that cannot be managed."""
         machine = self.machine
         machine.prepare(list_node_paths(self._cluster, self.name, self.new_files))
-        stage_datasystem(machine, self._cluster, text)
         self.has_systemd = machine.host.has_systemd()
         if machine.container:
             self._prepare_container()

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.deploy import PROGRAMS
+from yrnode.config.datasystem import RELEASE
+from yrnode.config.deploy import PROGRAMS, name_release_link
 from yrnode.config.etcd import CA, CERT, CERTS_DIR, KEY
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
@@ -53,7 +54,9 @@ VERSIONS = OwnEntries(INSTALL_DIR / "venvs", rf"\d.*-{_DIGEST}", is_own_director
 
 Those of packages have a shorter suffix.
 """
-PROGRAM_LINKS = OwnEntries(PROGRAMS_DIR, "|".join(PROGRAMS), is_own_directory=True)
+PROGRAM_LINKS = OwnEntries(
+    PROGRAMS_DIR, "|".join([*PROGRAMS, name_release_link(RELEASE.pattern)]), is_own_directory=True
+)
 INSTALLATION = (
     PROGRAM_LINKS,
     OwnEntries(PROGRAMS_DIR.parent, f"({'|'.join(PROGRAMS)})-{_DIGEST}|replaced", is_own_directory=True),
@@ -103,7 +106,7 @@ def _match_components(cluster: Cluster) -> str:
     services = [KEEPALIVED, *(name_service(key, service.part_of) for key, service in cluster.services.items())]
     names = (re.escape(name.replace("/", "-")) for name in services)
     ranks = (rf"rank-{re.escape(group)}-\d+(\.\d\d?)?(\.standby)?" for group in cluster.groups)
-    return "|".join(["worker", "router", "relay", *ranks, *names])
+    return "|".join(["worker", "coordinator", "router", "relay", *ranks, *names])
 
 
 def find_own_paths(connection: AgentConnection, wanted: Iterable[OwnEntries]) -> list[Path]:

@@ -14,7 +14,7 @@ from yrnode.config.group import Group
 from yrnode.config.layout import get_data_parallel_size
 from yrnode.config.tested_combinations import parse_series
 from yrnode.config.validation import RESERVED_NAMES
-from yrnode.deploy.hosts.datasystem import stage_datasystem
+from yrnode.deploy.hosts.datasystem import stage_first_datasystem
 from yrnode.deploy.hosts.findings import compare_inspections, merge_findings
 from yrnode.deploy.hosts.fleet import HostsFailed, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine
@@ -217,11 +217,11 @@ def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, In
     cluster = _parse_draft(text)
     # The certificates do not exist yet.
     text = re.sub(r"(?m)^  tls: .*\n", "", text)
+    run_on_all(machines, lambda machine: machine.use_paths(list_node_paths(cluster, machine.name)))
+    if cluster.datasystem.enabled:
+        stage_first_datasystem(machines, cluster, text)
 
     def inspect(machine: StagedMachine) -> Inspection:
-        machine.use_paths(list_node_paths(cluster, machine.name))
-        if cluster.datasystem.enabled:
-            stage_datasystem(machine, cluster, text)
         request = InspectionRequest(
             text,
             machine.name,

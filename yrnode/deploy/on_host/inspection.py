@@ -16,6 +16,7 @@ from pydantic import BaseModel
 from yrnode.api.server import bind_port
 from yrnode.compat.migration.revision_text import parse_former_text, parse_revision_text
 from yrnode.config.cluster import Cluster
+from yrnode.config.deploy import DSCLI, name_release_link
 from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
@@ -119,6 +120,8 @@ class Inspection:
     """The paths that a rank names and the container lacks, each with its flag or variable."""
     ports: list[RequiredPort] = field(default_factory=list)
     """The ports of the node's components."""
+    kinds: list[str] = field(default_factory=list)
+    """The kinds of the node's components."""
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
@@ -201,6 +204,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
         missing_paths=find_missing_paths(context) if request.is_in_image else {},
         ports=[port for spec in context.specs for port in spec.required_ports],
+        kinds=sorted({spec.kind for spec in context.specs}),
     )
 
 
@@ -213,6 +217,8 @@ def _describe_rank(spec: ComponentSpec) -> RankProcess:
 def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:
     """Return the cluster with `bin` pointing at the staged programs, so that the checks find what the daemon will."""
     programs = {key: (str(copies[argv[0]]), *argv[1:]) for key, argv in cluster.bin if argv and argv[0] in copies}
+    if named := copies.get(name_release_link(cluster.datasystem.version or "")):
+        programs[DSCLI] = (str(named),)
     if "etcd" in copies and not (PROGRAMS_DIR / "etcd").exists():
         # A first copy only adds a choice: a member keeps its etcd if the copy does not fit its data.
         os.environ["PATH"] = os.pathsep.join([str(copies["etcd"].parent), *os.get_exec_path()])

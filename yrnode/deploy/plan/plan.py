@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
-from yrnode.config.deploy import DSCLI
+from yrnode.config.deploy import DSCLI, name_release_link
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import OUTAGE, describe_securing
 from yrnode.config.layout import get_startup_settings
@@ -73,7 +73,7 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
         reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped)
         has_other_changes |= differ_beyond_deploy(replaced, hosts.text)
     replacement = plan_replacement(hosts, running, has_other_changes=has_other_changes)
-    warnings = list(_list_warnings(hosts))
+    warnings = [*_list_warnings(hosts), *_warn_of_other_datasystem(running, hosts.cluster)]
     if replacement.rounds and has_other_changes:
         warnings.append(
             "the new containers start with the running revision; the other changes are rolled out after that"
@@ -206,7 +206,7 @@ def _check_other_nodes(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
 
 def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
     if node.new_programs:
-        yield f"copy {', '.join('the datasystem' if name == DSCLI else name for name in node.new_programs)}"
+        yield f"copy {', '.join(map(_name_program, node.new_programs))}"
     if node.own_dscli:
         yield f"use the datasystem of {node.own_dscli} instead of the copy"
     if node.new_files:
@@ -225,6 +225,16 @@ def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
         yield f"start it in {node.container.image}" if node.container else f"start it {way}"
     if restart_keys:
         yield f"restart only the daemon for {', '.join(restart_keys)}"
+
+
+def _name_program(link: str) -> str:
+    return "the datasystem" if link == DSCLI else link.replace(name_release_link(""), "datasystem ")
+
+
+def _warn_of_other_datasystem(running: Cluster, new: Cluster) -> Iterator[str]:
+    is_same = (running.datasystem.version, running.bin.dscli) == (new.datasystem.version, new.bin.dscli)
+    if running.datasystem.enabled and new.datasystem.enabled and not is_same:
+        yield "the datasystem changes: the cache starts empty, and a group serves without it until its own restart"
 
 
 def _list_warnings(hosts: ObservedHosts) -> Iterator[str]:

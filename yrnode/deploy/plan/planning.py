@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
-from yrnode.config.deploy import DSCLI
 from yrnode.deploy.containers.container_state import shorten_id
 from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
@@ -53,7 +52,7 @@ def _observe_node(node: DeployedNode) -> ObservedNode:
         needs_securing=node.needs_securing,
         has_systemd=node.has_systemd,
         new_programs=machine.list_new_programs(),
-        own_dscli=machine.own_programs.get(DSCLI),
+        own_dscli=next(iter(machine.own_programs.values()), None),
         new_files=list(node.new_files),
         overwritten_files=sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}),
     )

@@ -26,6 +26,7 @@ from yrnode.model.rollout_target import GENERATED_KEY_SETTING
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
+from yrnode.programs.base.spec.datasystem_release import select_release
 from yrnode.programs.base.spec.host import Host, KeyOrigin
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
@@ -139,7 +140,7 @@ class Renderer:
         return LoadedRevision(revision, cluster, engine_env, key_origin=origin)
 
     def create_host(self, loaded: LoadedRevision, current: Cluster) -> Host:
-        cluster = merge_current_keys(loaded.cluster, current)
+        cluster = select_release(merge_current_keys(loaded.cluster, current), self.caller_env)
         own = cluster.nodes[self.node]
         nic = own.nic or find_interface(own.address)
         copied = find_copied_datasystem(cluster, self.caller_env)

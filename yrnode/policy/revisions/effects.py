@@ -84,6 +84,8 @@ def _describe_rollout(target: str, compared: str, facts: Facts) -> str:
     settings = describe_block_change(target, old, facts.revisions.current, facts)
     if settings and find_cache(facts.group_layouts) in plan.joined:
         notes.append(f"the change of {settings} empties the cache")
+    if target == find_cache(facts.group_layouts):
+        notes.append("the cache starts empty")
     if first_starts := _describe_first_starts(target, compared, facts):
         notes.append(first_starts)
     return f"{target} ({'; '.join(notes)})" if notes else target

@@ -25,6 +25,8 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
         "nodes": {node: {"address": cluster.nodes[node].address} for node in nodes},
         "users of the workers' sockets": sorted({group.user for group in cluster.groups.values() if group.user}),
     }
+    if version := cluster.datasystem.version:
+        values["datasystem.version"] = version
     return {CACHE_GROUP: TargetSettings(target, values if is_enabled else {})}
 
 

@@ -63,6 +63,8 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     breaker = cluster.datasystem.breaker
     if breaker != CircuitBreaker() and compute_block_format(cluster, group):
         settings["datasystem.breaker"] = dump_for_digest(breaker)
+    if cluster.datasystem.version and compute_block_format(cluster, group):
+        settings["datasystem.version"] = cluster.datasystem.version
     if cluster.is_secured and (keys := cluster.datasystem.own_keys) and compute_block_format(cluster, group):
         settings["access keys in datasystem.args"] = keys.variables
     if group.has_config_file and not group.overrides_config_file:

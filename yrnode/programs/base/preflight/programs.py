@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.paths import PROGRAMS_DIR
 from yrnode.config.programs import resolve_program
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.finding import Executable, Finding, PreflightContext
@@ -31,6 +32,8 @@ def check_programs(executables: Iterable[Executable]) -> list[Finding]:
             place = "under bin: " if executable.key.startswith("bin.") else ""
             advice = f"install it, or correct its path {place}in the cluster file"
             message = f"{executable.key}: there is no program {program}{where}"
+            if os.path.dirname(program) == str(PROGRAMS_DIR):
+                advice = "only yrnode deploy copies it, so deploy the file instead of applying it"
             blocker = replace(Finding.start_blocker(NAME, message, "", advice), component=executable.component)
             found.append(replace(blocker, missing_key=executable.key, was_searched=was_searched))
     return found or [Finding.summary(NAME, "all found")]

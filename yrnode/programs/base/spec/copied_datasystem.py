@@ -30,6 +30,12 @@ class CopiedDatasystem:
     def home(self) -> Path:
         return self.dscli.parent.parent
 
+    @property
+    def release(self) -> str:
+        """The version in the name of its wheel."""
+        names = (path.stem for path in self.packages.glob("openyuanrong_datasystem-*.dist-info"))
+        return next(names, "").partition("-")[2]
+
 
 def find_copied_datasystem(cluster: Cluster, caller_env: Mapping[str, str]) -> CopiedDatasystem | None:
     """Return None if this host runs no worker, or that of another installation."""
@@ -50,10 +56,10 @@ def is_copy(program: str) -> bool:
 
 
 def choose_copy(linked: CopiedDatasystem, interpreter: str) -> CopiedDatasystem:
-    """Return `linked`, unless only other copies fit this Python, as for a revision with an earlier `bin.vllm`."""
+    """Return `linked`, unless only other copies of its release fit this Python, as for an earlier `bin.vllm`."""
     python = find_versioned_name(interpreter) if interpreter else ""
     if python in ("", linked.packages.parent.name):
         return linked
     copies = map(read_copy, linked.home.parent.glob(f"{DSCLI}-*/bin/{DSCLI}"))
-    fitting = (copy for copy in copies if copy and copy.packages.parent.name == python)
+    fitting = (c for c in copies if c and c.packages.parent.name == python and c.release == linked.release)
     return max(fitting, key=lambda copy: copy.home.stat().st_mtime, default=linked)
