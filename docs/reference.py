@@ -283,7 +283,7 @@ def describe_effect(check: CheckSpec) -> str:
 def format_restarts() -> str:
     settings, reset = RestartSettings(), f"ready for {FAILURE_RESET_S / 60:g} min"
     limits = {
-        "etcd, worker, service, router, relay: each alone": settings.max_delay_s,
+        "etcd, coordinator, worker, service, router, relay: each alone": settings.max_delay_s,
         "a group of ranks that was ready on all its nodes": restart.MAX_DELAY_AFTER_SERVING_S,
         "a group of ranks whose start has failed": settings.group_max_delay_s,
     }

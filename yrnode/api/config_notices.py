@@ -57,7 +57,7 @@ NOTICES = {
     "fenced": ("{target} keeps revision {running} while {node} is fenced",),
     "etcd-members": ("the workers of {target} have an outdated list of etcd's members until a rollout", _ROLLOUT),
     "coordinators": (
-        "{target} has fewer coordinators than it could have until a rollout, which empties it",
+        "{target} keeps its earlier coordinators until a rollout, which empties it",
         _ROLLOUT,
     ),
     "flags-checking": (f"{_PENDING}; vLLM on {{node}} is checking its flags", _ROLLOUT),

@@ -67,7 +67,7 @@ EXAMPLES = {name: f"yrnode {name} {words}" for commands in TASKS.values() for na
 _INTRODUCTION = """\
 usage: yrnode COMMAND [options]
 
-yrnode supervises etcd, the openYuanrong datasystem worker, vLLM ranks and a router on each node.
+yrnode supervises etcd, the openYuanrong datasystem, vLLM ranks and a router on each node.
 Begin with demo, or with init and deploy. If something is wrong, run status."""
 _END = """\
 yrnode help NAME explains a command, a key of the cluster file, a problem, or a section of the runbook.

@@ -71,7 +71,8 @@ class Auth(Model):
     The user needs the permission readwrite for the prefixes `/yrnode/` and `/datasystem/` (with `cluster_name`:
     `/NAME/datasystem/` and `/datasystem/NAME/`). If etcd runs on 3 or 5 nodes, it needs the role root, because yrnode
     replaces their members. Without that role, etcd 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 hide their size and alarms.
-    The datasystem worker logs in with the CN of a certificate: `etcd_cert` and `etcd_key` in `datasystem.args`.
+    Before datasystem 0.10, the worker logs in with the CN of a certificate: `etcd_cert` and `etcd_key` in
+    `datasystem.args`.
     """
 
     user: str = Field(min_length=1)

@@ -36,7 +36,7 @@ class Reason(OpenEnum):
     ETCD_MEMBERSHIP = "etcd-membership"  # this node's etcd member does not belong to the cluster
     ETCD_DATA_LOST = "etcd-data-lost"  # etcd was emptied, replaced or restored from a backup
     SERVICE_FAILED = "service-failed"  # requests through the router fail, although no rank reports a fault
-    RING_LOST = "ring-lost"  # a running datasystem worker is missing in the workers' ring
+    RING_LOST = "ring-lost"  # a running worker is missing in the ring, or the cache needs other coordinators
     NODE_LOST = "node-lost"  # a machine was powered off, rebooted or cut off from the network
     HOST_KILLED = "host-killed"  # independent processes of a node were killed at once
     DEVICE_BUSY = "device-busy"  # the memory of an NPU is still in use

@@ -37,10 +37,11 @@ def _choose(facts: Facts) -> dict[str, str]:
 
 def _list_needs(cache: GroupView, facts: Facts) -> dict[str, bool]:
     """Return by node whether its worker needs a coordinator, if it has reported for this generation."""
-    reports = facts.cluster.phase_reports(cache.name).items()
-    nodes = facts.group_layouts[cache.name].node_set
-    generation = cache.record.generation
-    return {node: r.uses_coordinator for node, r in reports if r.generation == generation and node in nodes}
+    reports = facts.cluster.phase_reports(cache.name)
+    current = (
+        node for node in cache.nodes if node in reports and reports[node].generation == cache.record.generation
+    )
+    return {node: reports[node].uses_coordinator for node in current}
 
 
 def is_unused(component: ComponentView, facts: Facts) -> bool:
@@ -72,28 +73,35 @@ def find_other_release(worker: ComponentView, facts: Facts) -> Cause | None:
 def find_restart_cause(cache: GroupView, facts: Facts) -> Cause | None:
     """Return why the cache cannot go on with the coordinators of its record, if it cannot."""
     chosen = cache.record.coordinators
-    fences = facts.cluster.fences
-    nodes = facts.group_layouts[cache.name].node_set
-    addresses = facts.group_layouts[cache.name].coordinator_addresses
-    moved = {node for node in chosen if addresses.get(node, chosen[node]) != chosen[node]}
-    gone = [node for node in chosen if node not in nodes or node in fences or node in moved]
+    gone = [node for node in chosen if _is_gone(node, cache, facts)]
     if gone and len(chosen) - len(gone) < get_quorum_size(len(chosen)):
         return Cause(Reason.RING_LOST, f"the coordinator on {', '.join(gone)} cannot return at its address")
     if not any(find_other_release(worker, facts) for worker in facts.list_members(cache)):
         return None
     needs = _list_needs(cache, facts)
-    if nodes - fences.keys() <= needs.keys() and bool(chosen) not in needs.values():
+    if set(cache.nodes) - facts.cluster.fences.keys() <= needs.keys() and bool(chosen) not in needs.values():
         return Cause(Reason.RING_LOST, "all nodes have another release of the datasystem now")
     return None
 
 
+def _is_gone(node: str, cache: GroupView, facts: Facts) -> bool:
+    """Whether the node of a coordinator has left the cache, is fenced, or has got another address or port."""
+    recorded = cache.record.coordinators[node]
+    address = facts.group_layouts[cache.name].coordinator_addresses.get(node, recorded)
+    return node not in cache.nodes or node in facts.cluster.fences or address != recorded
+
+
 def find_outdated_list(record: GroupRecord, facts: Facts) -> ConfigChange | None:
-    """Return how a restart of the cache would change its coordinators, if they would then outlive more losses."""
+    """Return how a restart of the cache would change its coordinators, if they would then outlive more losses.
+
+    With an external etcd, other nodes of the same number are no gain.
+    """
     if record.state is not GroupState.RUNNING or not record.coordinators:
         return None
     remaining = record.coordinators.keys() & facts.group_layouts[CACHE_GROUP].coordinator_addresses.keys()
     chosen = _choose(facts)
-    is_outdated = len(remaining) < max(len(chosen), len(record.coordinators))
+    has_left_etcd = bool(etcd_nodes.list_members(facts)) and remaining != chosen.keys()
+    is_outdated = has_left_etcd or len(remaining) < max(len(chosen), len(record.coordinators))
     return ConfigChange("coordinators", list(record.coordinators), list(chosen)) if is_outdated else None
 
 
