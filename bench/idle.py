@@ -51,7 +51,7 @@ def main() -> None:
     compileall.compile_dir(ROOT / "yrnode", quiet=1)
     programs = {"this checkout": RunningNode.program, LAST_RELEASE: build_release(LAST_RELEASE) / "yrnode"}
     with contextlib.ExitStack() as stack:
-        nodes = {name: stack.enter_context(yrnode(node_file(cache=True), start=False)) for name in programs}
+        nodes = {name: stack.enter_context(yrnode(node_file(cache=True).for_earlier_release(), start=False)) for name in programs}
         for name, node in nodes.items():
             node.program = programs[name]
             node.start()

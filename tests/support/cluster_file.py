@@ -67,6 +67,11 @@ class ClusterFile(dict):
                 mapping[key] = _copy_as_plain_data(value)
         return copy
 
+    def for_earlier_release(self) -> ClusterFile:
+        """Return a copy without the coordinator's port, which yrnode 0.7.0 and earlier releases reject."""
+        has_port = "coordinator_port" in (self.get("datasystem") or {})
+        return self.changed({"datasystem.coordinator_port": REMOVED} if has_port else {})
+
     def __str__(self) -> str:
         yaml = YAML(typ="safe")
         yaml.sort_base_mapping_type_on_output = False
@@ -129,7 +134,7 @@ def cluster_file(
         bin={"vllm": ["python", "-m", "yrnode.fake_vllm"]},
         etcd={"nodes": ["n0"], "client_port": client, "peer_port": peer},
         network={"trusted": True},
-        datasystem={"port": worker, **SMALL_WORKER} if cache else False,
+        datasystem={"port": worker, "coordinator_port": free_everywhere(nodes), **SMALL_WORKER} if cache else False,
         groups={"serve": fake_group(dict.fromkeys(names, ranks), rank, cache=cache, args=args)},
     )
     return file.changed(keys)

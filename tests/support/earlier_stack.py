@@ -49,7 +49,7 @@ class EarlierNode(RunningNode):
     """One node with the groups `serve` and `spare`."""
 
     def __init__(self, commit):
-        file = build_cluster_file(commit)
+        file = build_cluster_file(commit).for_earlier_release()
         super().__init__(file)
         self.etcd_port = file["etcd"]["client_port"]
         self.commit = commit

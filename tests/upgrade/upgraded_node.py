@@ -47,7 +47,7 @@ def start_old_cluster(file, nodes=1, release=LAST_RELEASE, spelled=""):
     `spelled`: further lines of the file, whose exact spelling matters.
     """
     # Otherwise each daemon would take the programs beside it.
-    file = file.changed(use_datasystem())
+    file = file.for_earlier_release().changed(use_datasystem())
     cluster = RunningCluster(f"{file}{spelled}", name_nodes(nodes), partial(UpgradedNode, release))
     try:
         cluster.start()

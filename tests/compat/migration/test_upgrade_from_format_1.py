@@ -128,7 +128,7 @@ def test_one_node_keeps_everything():
 @pytest.mark.heavy
 def test_two_nodes_are_upgraded_in_turn_and_one_has_an_empty_disk():
     file = cluster_file(2, cache=True, bin={"vllm": build_fake_command(FORMAT_1)}).changed(WITHOUT_LATER_KEYS)
-    with cluster(file, 2, start=False) as nodes, ending_processes(nodes["n0"], nodes["n1"]):
+    with cluster(file.for_earlier_release(), 2, start=False) as nodes, ending_processes(nodes["n0"], nodes["n1"]):
         first, second = nodes["n0"], nodes["n1"]
         first.program = second.program = build_release(FORMAT_1) / "yrnode"
         nodes.start()
