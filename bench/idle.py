@@ -14,7 +14,7 @@ import psutil
 from bench.about import ROOT
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
-from tests.support.releases import LAST_RELEASE, build_release
+from tests.support.releases import LAST_RELEASE, build_release, use_datasystem
 
 READY_S = 120
 SETTLE_S = 12
@@ -51,7 +51,8 @@ def main() -> None:
     compileall.compile_dir(ROOT / "yrnode", quiet=1)
     programs = {"this checkout": RunningNode.program, LAST_RELEASE: build_release(LAST_RELEASE) / "yrnode"}
     with contextlib.ExitStack() as stack:
-        nodes = {name: stack.enter_context(yrnode(node_file(cache=True).for_earlier_release(), start=False)) for name in programs}
+        files = {name: node_file(cache=True).for_earlier_release().changed(use_datasystem()) for name in programs}
+        nodes = {name: stack.enter_context(yrnode(files[name], start=False)) for name in programs}
         for name, node in nodes.items():
             node.program = programs[name]
             node.start()

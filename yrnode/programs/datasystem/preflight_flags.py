@@ -60,8 +60,8 @@ def run_program(program: Path, *arguments: str) -> CommandResult:
 def _ask_program(
     installation: Installation, program: Path, flags: Collection[str], args: Mapping[str, str]
 ) -> Iterator[Finding]:
-    """Let a program print its flags. Before that, it logs the values in `args` that it rejects."""
-    result = run_program(program, *(f"--{flag}={value}" for flag, value in args.items() if value.strip()), "--help")
+    """Compare the flags with those that the program lists. `args`: those of the cluster file."""
+    result = run_program(program, "--help")
     output = f"{result.output}\n{result.stderr}"
     subject = f"{program.name} {installation.version}".strip()
     known = set(re.findall(r"(?m)^ +--?(\w+) \(", output))
@@ -78,10 +78,14 @@ def _ask_program(
     if added := ", ".join(flag for flag in unknown if flag in args):
         message = f"{subject} does not have {added}, so it would not start"
         yield Finding.blocker(NAME, message, "", "remove that from datasystem.args")
-    for line in output.splitlines():
-        error = line.rpartition(" |  ")[2].strip()
-        if " | E | " in line and not args.keys().isdisjoint(re.findall(r"\w+", error)):
-            yield Finding.blocker(NAME, f"{subject} rejects a value: {error}", "", "correct it in datasystem.args")
+    yield from _check_values(subject, program, args)
+
+
+def _check_values(subject: str, program: Path, args: Mapping[str, str]) -> Iterator[Finding]:
+    """Let the program parse the values. An unknown flag makes it list its errors and exit before it does anything."""
+    if words := [f"--{flag}={value}" for flag, value in args.items() if value.strip()]:
+        for error in re.findall(r"illegal value .*\S", run_program(program, *words, "--yrnode_check=1").stderr):
+            yield Finding.blocker(NAME, f"{subject} would not start: {error}", "", "correct it in datasystem.args")
 
 
 def _evaluate_wrapper(result: CommandResult) -> list[Finding]:
