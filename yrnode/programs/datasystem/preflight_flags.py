@@ -84,7 +84,8 @@ def _ask_program(
 def _check_values(subject: str, program: Path, args: Mapping[str, str]) -> Iterator[Finding]:
     """Let the program parse the values. An unknown flag makes it list its errors and exit before it does anything."""
     if words := [f"--{flag}={value}" for flag, value in args.items() if value.strip()]:
-        for error in re.findall(r"illegal value .*\S", run_program(program, *words, "--yrnode_check=1").stderr):
+        result = run_program(program, *words, "--yrnode_check=1")
+        for error in re.findall(r"illegal value .*\S", f"{result.output}\n{result.stderr}"):
             yield Finding.blocker(NAME, f"{subject} would not start: {error}", "", "correct it in datasystem.args")
 
 
