@@ -15,6 +15,7 @@ from bench.about import ROOT
 from bench.outages.judge import MODEL
 from bench.outages.record import Restart
 from tests.support.cluster_file import ClusterFile, cluster_file, free_everywhere
+from tests.support.releases import use_datasystem
 from yrnode.config.load import read_file_to_run
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs
@@ -170,7 +171,8 @@ class Deployment:
             router |= {"args": {"fake-faults": str(self.get_faults_dir("router"))}, "env": {"PYTHONPATH": str(ROOT)}}
             keys["router"] = {**router, **self.layout.routing}
         file = cluster_file(self.layout.nodes, cache=self.settings.has_cache, first=first, groups=groups)
-        return file.changed(keys)
+        # The probers that yrnode is compared with know only the guides' datasystem, which uses etcd.
+        return file.changed(use_datasystem() if self.settings.has_cache else {}).changed(keys)
 
     def _build_group(self, name: str, number: int, port: int, load: str) -> dict[str, Any]:
         keys, timeouts = self.layout.groups[name], self.timeouts

@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.programs.preflight.contexts import create_context
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
+from yrnode.programs.datasystem.with_etcd.host_checks import check_login
 
 GROUP = "groups: {serve: {ranks: {n0: 1}, model: m}}\n"
 HEAD = "cluster: demo\nnodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}\n"
@@ -131,6 +133,26 @@ WRONG_VALUES = {
 
 EXPOSED = "the worker takes a password only on its command line, where every user of the host can read it"
 USE_A_CERTIFICATE = "etcd_cert and etcd_key in datasystem.args, of a certificate whose CN is a user of etcd"
+LOGINS = {
+    FILE + "etcd: {auth: {user: a, password_file: p}}\n": f"4: etcd.auth: {EXPOSED}; write etcd.tls, "
+    f"and {USE_A_CERTIFICATE}",
+    FILE + "etcd: {tls: {ca: a, cert: b, key: c}, auth: {user: a, password_file: p}}\n": f"4: etcd.auth: {EXPOSED}; "
+    f"write {USE_A_CERTIFICATE}",
+    FILE + "datasystem:\n  args: {etcd_cert: x}\n": "5: datasystem.args.etcd_cert: etcd_cert and etcd_key belong "
+    "together; set both",
+    FILE + "datasystem:\n  args: {etcd_cert: x, etcd_key: y}\n": "5: datasystem.args.etcd_cert: it is for etcd with "
+    "TLS; set etcd.tls too, or remove it",
+    FILE + "etcd: {external: ['https://h:1'], tls: {ca: a}}\n": "4: etcd.tls: the worker needs its own "
+    "certificate for TLS; set cert and key",
+    FILE + "etcd: {external: ['https://h:1']}\n": "4: etcd.external: the worker trusts only the CA in "
+    "the cluster file; set etcd.tls",
+    FILE + "etcd: {external: ['https://h:1', 'https://i:1'], tls: {ca: a, cert: b, key: c}}\n": "4: etcd.tls: the "
+    "worker looks for one name in the certificates of all members; use one that all of them have as "
+    "etcd_target_name_override in datasystem.args",
+    FILE + "datasystem:\n  args: {etcd_target_name_override: x}\n": "5: datasystem.args.etcd_target_name_override: "
+    "it is for etcd with TLS; set etcd.tls too, or remove it",
+}
+"""Of a worker that uses etcd. The file does not show whether it does, so a host check reports these."""
 CONTRADICTIONS = {
     "cluster: a\nnodes:\n  n0: {address: 10.0.0.1}\n  n1: {address: 10.0.0.1}\n" + GROUP: "4: nodes.n1.address: "
     "10.0.0.1 is n0's address; give each node its own",
@@ -182,23 +204,6 @@ CONTRADICTIONS = {
     FILE
     + "datasystem:\n  args: {etcd_password: x}\n": f"5: datasystem.args.etcd_password: {EXPOSED}; remove it, and "
     f"set {USE_A_CERTIFICATE}",
-    FILE + "etcd: {auth: {user: a, password_file: p}}\n": f"4: etcd.auth: {EXPOSED}; write etcd.tls, "
-    f"and {USE_A_CERTIFICATE}",
-    FILE + "etcd: {tls: {ca: a, cert: b, key: c}, auth: {user: a, password_file: p}}\n": f"4: etcd.auth: {EXPOSED}; "
-    f"write {USE_A_CERTIFICATE}",
-    FILE + "datasystem:\n  args: {etcd_cert: x}\n": "5: datasystem.args.etcd_cert: etcd_cert and etcd_key belong "
-    "together; set both",
-    FILE + "datasystem:\n  args: {etcd_cert: x, etcd_key: y}\n": "5: datasystem.args.etcd_cert: it is for etcd with "
-    "TLS; set etcd.tls too, or remove it",
-    FILE + "etcd: {external: ['https://h:1'], tls: {ca: a}}\n": "4: etcd.tls: the worker needs its own "
-    "certificate for TLS; set cert and key",
-    FILE + "etcd: {external: ['https://h:1']}\n": "4: etcd.external: the worker trusts only the CA in "
-    "the cluster file; set etcd.tls",
-    FILE + "etcd: {external: ['https://h:1', 'https://i:1'], tls: {ca: a, cert: b, key: c}}\n": "4: etcd.tls: the "
-    "worker looks for one name in the certificates of all members; use one that all of them have as "
-    "etcd_target_name_override in datasystem.args",
-    FILE + "datasystem:\n  args: {etcd_target_name_override: x}\n": "5: datasystem.args.etcd_target_name_override: "
-    "it is for etcd with TLS; set etcd.tls too, or remove it",
     f"{HEAD}groups:\n  cache: {{ranks: {{n0: 1}}, model: m}}\n": "4: groups.cache: cache is reserved; give the "
     "group a different name",
     f"{HEAD}groups:\n  all: {{ranks: {{n0: 1}}, model: m}}\n": "4: groups.all: all is reserved; give the "
@@ -354,6 +359,12 @@ def test_a_wrong_value_is_reported(text: str, line: str, tmp_path: Path, monkeyp
 )
 def test_contradictions_are_reported(text: str, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert f"c.yaml:{line}" in faults(text, tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(("text", "line"), LOGINS.items(), ids=[line[:50] for line in LOGINS.values()])
+def test_a_worker_that_could_not_log_in_to_etcd(text: str, line: str, tmp_path: Path) -> None:
+    found = check_login(create_context(tmp_path, text))
+    assert [(finding.blocks_start, finding.message) for finding in found] == [(True, line.partition(": ")[2])]
 
 
 def test_all_problems_are_reported_in_the_order_of_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,7 +62,7 @@ def assert_serves_as_in_tutorial(site):
     assert site.read_key() not in site.output
     assert [request_models(site, url, "") for url in (f"{ADDRESS}:8000", "10.77.0.1:6600")] == [401, 401]
     first = site.hosts["npu1"]
-    assert first.pids().keys() == {"etcd", "worker", "rank/replica1/0", "router", "service/keepalived"}
+    assert first.pids().keys() == {"etcd", "coordinator", "worker", "rank/replica1/0", "router", "service/keepalived"}
     assert first.systemctl("is-enabled", "yrnode") == "enabled"
     secret = first.sh("cd /etc/yrnode; runuser -u guest -- find . -type f ! -readable | sort")
     assert secret.split() == ["./certs/node.key", "./cluster.key.sh", "./cluster.yaml"]

@@ -25,6 +25,16 @@ ALL_DECODE = ("n0 rank/decode/0", "n0 rank/decode/1")
 """`DECODE` on one machine."""
 
 
+def own_row(failure: str) -> Callable[[Any], Any]:
+    """Mark the test of a row of docs/reference/failures.md that builds its own cluster."""
+
+    def mark(test: Any) -> Any:
+        test.failure = failure
+        return test
+
+    return mark
+
+
 def row(failure: str, **settings: Any) -> Callable[[Any], Any]:
     """Mark the test of a row of docs/reference/failures.md. `settings` replace those of its file.
 

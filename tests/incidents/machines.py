@@ -35,6 +35,7 @@ from tests.support.cluster_file import (
 from tests.support.etcd import ETCD
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
+from tests.support.releases import build_checkout
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import scale
 from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
@@ -93,6 +94,8 @@ class Settings:
     short_times: Changes = field(default_factory=dict)
     changes: Changes = field(default_factory=dict)
     cache: bool = False
+    datasystem_0_8: bool = False
+    """The workers meet in etcd."""
     log_mount: bool = False
     one_machine: bool = False
     checks: dict = field(default_factory=lambda: NO_PROBES | _RARE_TESTS)
@@ -216,9 +219,16 @@ class Machines(MachineCluster):
         super().__init__(settings.build_file(), settings.nodes)
         self.settings = settings
         (self.dir / "gates").mkdir()
-        for name, argv in _PROGRAMS.items():
+        python, programs = sys.executable, _PROGRAMS
+        if settings.datasystem_0_8:
+            python = str(build_checkout() / "python")
+            programs = programs | {
+                "vllm": [python, "-m", "yrnode.fake_vllm"],
+                "dscli": [str(build_checkout() / "dscli")],
+            }
+        for name, argv in programs.items():
             _write_program(
-                self.dir / "gates" / name, _GATE.format(plugin_files=_PLUGIN_FILES, python=sys.executable, argv=argv)
+                self.dir / "gates" / name, _GATE.format(plugin_files=_PLUGIN_FILES, python=python, argv=argv)
             )
         last = self[settings.nodes[-1]]
         last.has_npu_smi = not settings.one_machine

@@ -19,6 +19,7 @@ from tests.incidents.machines import ETCD_PORT, RANK_PORT, ROUTER_PORT, MachineC
 from tests.support import netns
 from tests.support.cluster_file import NO_PROBES, cluster_file, fake_group
 from tests.support.etcd import ETCDCTL
+from tests.support.releases import use_datasystem
 from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 from tests.support.waiting import scale
 from yrnode.store.datasystem import DatasystemKeys, parse_worker_state
@@ -28,7 +29,10 @@ _RANKS = {"blue": {"n0": 1, "n1": 1}, "green": {"n2": 1, "n3": 1}}
 
 
 class ReplicaMachines(MachineCluster):
-    """With the real vllm-router if YRNODE_VLLM_ROUTER names it, else with a fake of the sample proxy."""
+    """With the real vllm-router if YRNODE_VLLM_ROUTER names it, else with a fake of the sample proxy.
+
+    The cache is datasystem 0.8.1, whose workers depend on the members of etcd.
+    """
 
     def __init__(self, members: Sequence[str], *, cache: bool) -> None:
         groups = {
@@ -45,7 +49,7 @@ class ReplicaMachines(MachineCluster):
         else:
             changes |= {"router.script": FAKE_PROXY, "router.args.fake-v018": True}
         if cache:
-            changes |= {"datasystem.node_timeout": "25s", "datasystem.node_dead_timeout": "30s"}
+            changes |= {"datasystem.node_timeout": "25s", "datasystem.node_dead_timeout": "30s", **use_datasystem()}
         super().__init__(file.changed(changes), NODES)
 
     def start(self) -> None:

@@ -18,7 +18,7 @@ from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import stored
 from tests.support.prometheus import Prometheus
 
-# The workers keep their ring in etcd, so the tests with `cache` also show whether they restart.
+# The tests with `cache` also show whether the workers restart.
 SETTINGS = Settings(changes={"etcd.args": {"quota-backend-bytes": 16777216, "snapshot-count": 10}})
 ETCD = "etcd on n0"
 
@@ -93,7 +93,7 @@ def test_lost_data(lab: ObservedMachines) -> None:
     with lab.hold_starts("dscli"):
         lab.run("n0", "start", "etcd")
         lab.expect("serving", Incident("etcd-data-lost", "", "cache"))
-    lab.expect_recovery("n0 etcd", *WORKERS)
+    lab.expect_recovery("n0 etcd", "n0 coordinator", *WORKERS)
     assert (lab.get_running_generation("cache"), lab.get_running_generation("decode")) == (cache + 1, decode)
 
 

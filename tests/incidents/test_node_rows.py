@@ -73,7 +73,7 @@ def test_a_cut_network(lab: ObservedMachines) -> None:
     assert lab.get_running_generation("decode") == generation + 1
 
 
-@row("a machine fails, or its network is cut (no answer)", **WITH_WORKERS)
+@row("a machine fails, or its network is cut (no answer)", **WITH_WORKERS, datasystem_0_8=True)
 def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
     """After another cut within seconds, the worker may end itself `node_dead_timeout` after the first one began."""
     lab.switch.cut("n2")

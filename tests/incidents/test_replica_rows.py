@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
+from tests.incidents.lab import own_row
 from tests.incidents.machines import ROUTER_PORT
 from tests.incidents.replica_machines import replica_machines
 from tests.support.revisions import run_command
@@ -15,17 +14,7 @@ from tests.support.revisions import run_command
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def row(failure: str) -> Callable[[Any], Any]:
-    """Mark the test of a row of docs/reference/failures.md."""
-
-    def mark(test: Any) -> Any:
-        test.failure = failure
-        return test
-
-    return mark
-
-
-@row("a node of one of several replicas does not answer")
+@own_row("a node of one of several replicas does not answer")
 def test_the_router_follows_the_replicas_without_etcd() -> None:
     with replica_machines(["n0"], cache=False) as machines:
         router = machines["n3"]
@@ -51,7 +40,7 @@ def test_the_router_follows_the_replicas_without_etcd() -> None:
         router.complete("blue answers", ROUTER_PORT)
 
 
-@row("the machine of one of three members fails")
+@own_row("the machine of one of three members fails")
 @pytest.mark.heavy
 def test_a_lost_member_of_etcd_restarts_no_other_worker() -> None:
     with replica_machines(["n0", "n1", "n2"], cache=True) as machines:

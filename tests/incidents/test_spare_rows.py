@@ -47,7 +47,8 @@ def c() -> Iterator[EtcdMachines]:
 def wait_for_roles(c: EtcdMachines, name: str) -> None:
     def is_complete() -> bool:
         status = c[name].status()
-        has_roles = status["ready"] and status["components"].keys() == ROLES
+        # A spare gets a coordinator only with a rollout of the cache.
+        has_roles = status["ready"] and status["components"].keys() - {"coordinator"} == ROLES
         return has_roles and status["service"]["state"] == "serving"
 
     c.wait(f"all roles on {name}", is_complete, TIMEOUT_S)

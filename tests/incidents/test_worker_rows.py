@@ -104,7 +104,7 @@ def test_a_frozen_worker_without_its_daemon(lab: ObservedMachines) -> None:
     lab.expect_recovery("n1 worker")
 
 
-@row("a worker is missing in the ring", **THREE_WORKERS)
+@row("a worker is missing in the ring", cache=True, datasystem_0_8=True)
 def test_a_lost_ring(lab: ObservedMachines) -> None:
     with lab.hold_starts("dscli"), lab["n0"].namespace.entered():
         # The installed worker ignores the topology of later versions, so it does not repair it.

@@ -47,7 +47,7 @@ def drill(node: RunningNode, *words: str) -> dict[str, Any]:
     [
         (("kill", "rank/serve/1"), RANKS),
         (("freeze", "worker"), ["worker"]),
-        (("etcd-empty",), ["etcd", "worker"]),
+        (("etcd-empty",), ["etcd", "coordinator", "worker"]),
     ],
     ids="-".join,
 )
@@ -60,7 +60,7 @@ def test_a_fault_is_detected_and_healed_without_other_restarts(
     assert result["passed"], result
     assert result["restarted"] == restarted
     assert 0 <= result["detected_ms"] <= result["recovered_ms"]
-    groups = {"rank/serve/0": "serve", "etcd worker": "cache"}
+    groups = {"rank/serve/0": "serve", "etcd coordinator worker": "cache"}
     of = groups.get(restarted[0]) or groups.get(" ".join(restarted)) or restarted[0]
     phases = ("detected", *(GROUP_PHASES if of in groups.values() else COMPONENT_PHASES))
 
@@ -79,7 +79,7 @@ def test_a_fault_is_detected_and_healed_without_other_restarts(
     assert all(component["last_failure"] is None for component in status["components"].values())
     if of == "cache":
         assert "etcd" in node.get_restart_cause("cache")
-        assert node.component("worker")["checks"]["ring"]["status"] == "ok"
+        assert node.component("worker")["checks"]["registration"]["status"] == "ok"
         assert node.cli("verify").returncode == 0
 
 

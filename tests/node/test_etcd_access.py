@@ -13,6 +13,7 @@ from tests.support.certs import make_certs
 from tests.support.cluster_file import node_file
 from tests.support.etcd import PASSWORD, enable_auth, post
 from tests.support.node import RunningNode, read_existing, yrnode
+from tests.support.releases import use_datasystem
 from tests.support.revisions import apply_changes, run_command
 from yrnode.process import process_table
 
@@ -42,7 +43,7 @@ def test_certificates_and_a_user(tmp_path: Path) -> None:
         "datasystem.args.etcd_cert": certs.cert("cn"),
         "datasystem.args.etcd_key": certs.key("cn"),
     }
-    file = node_file(ranks=1, cache=True).changed(access)
+    file = node_file(ranks=1, cache=True).changed(access | use_datasystem())
     with yrnode(file) as node:
         before = node.wait_ready()
         port = file["etcd"]["client_port"]

@@ -22,6 +22,7 @@ from tests.support.cluster_file import ClusterFile, node_file
 from tests.support.etcd import ETCD_35, ETCDCTL, cut_to_first_start, encoded, post
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.node import RunningNode, yrnode
+from tests.support.releases import use_datasystem
 from tests.support.revisions import wait_for_target
 from tests.support.waiting import repeat_for, scale, wait_until
 
@@ -39,7 +40,7 @@ def create_file(etcd_args: dict[str, int], *, cache: bool = False) -> ClusterFil
 
 @pytest.fixture(scope="module")
 def shared_node() -> Iterator[RunningNode]:
-    with yrnode(create_file({"quota-backend-bytes": QUOTA}, cache=True)) as node:
+    with yrnode(create_file({"quota-backend-bytes": QUOTA}, cache=True).changed(use_datasystem())) as node:
         yield node
 
 

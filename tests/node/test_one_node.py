@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster_file import DEFAULT_SECURITY, node_file
 from tests.support.etcd import encoded, post
-from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.node import BIN, CACHE_COMPONENTS, HAS_COORDINATOR, RunningNode, yrnode
 from tests.support.prometheus import expressions, unknown
 from tests.support.revisions import read_file
 from tests.support.waiting import scale
@@ -49,10 +49,14 @@ def kill_and_recover(node: RunningNode, name: str, pid: int) -> None:
 
 def test_each_tier_starts_when_the_one_below_is_ready(node: RunningNode) -> None:
     assert find_first_event(node, "etcd", "ready") < find_first_event(node, "worker", "starting")
+    if HAS_COORDINATOR:
+        assert find_first_event(node, "coordinator", "starting") < find_first_event(node, "worker", "starting")
     assert find_first_event(node, "worker", "ready") < find_first_event(node, "rank/serve/0", "starting")
     assert find_first_event(node, "rank/serve/1", "ready") < find_first_event(node, "yrnode", "node-ready")
     checks = node.component("worker")["checks"]
-    assert {checks[name]["status"] for name in ("registration", "ring", "kv")} == {"ok"}
+    assert {
+        checks[name]["status"] for name in ("registration", "coordinator" if HAS_COORDINATOR else "ring", "kv")
+    } == {"ok"}
 
 
 def test_probes_metrics_status_and_logs(node: RunningNode) -> None:
@@ -61,7 +65,7 @@ def test_probes_metrics_status_and_logs(node: RunningNode) -> None:
     assert 'yrnode_component_ready{component="rank/serve/1",node="n0",tier="engine"} 1.0' in metrics
     status = json.loads(node.cli("status", "-o", "json").stdout)
     assert status["ready"]
-    assert set(status["components"]) == {"etcd", "worker", "rank/serve/0", "rank/serve/1"}
+    assert set(status["components"]) == {"etcd", *CACHE_COMPONENTS, "rank/serve/0", "rank/serve/1"}
     assert "application startup complete" in node.cli("logs", "rank/serve/0").stdout.lower()
 
 

@@ -108,7 +108,7 @@ def assert_working(node: RunningNode, own: dict[str, str]) -> None:
     node.wait_ready()
     before = node.pids()
     for component, names in (
-        ("worker", ["kv", "registration", "ring"]),
+        ("worker", ["kv", "registration", "coordinator"]),
         ("etcd", ["read", "write"]),
         ("router", ["health"]),
     ):

@@ -14,6 +14,7 @@ from tests.support.certs import make_certs
 from tests.support.cluster_file import node_file
 from tests.support.etcd import PASSWORD, enable_auth, start_etcd
 from tests.support.node import BIN, yrnode
+from tests.support.releases import use_datasystem
 from tests.support.waiting import scale
 from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
@@ -65,6 +66,7 @@ def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write, cache):
         }
         if cache:
             access |= {"datasystem.args.etcd_cert": certs.cert("cn"), "datasystem.args.etcd_key": certs.key("cn")}
+            access |= use_datasystem()
         file = node_file(ranks=1, cache=cache, cluster="roles", etcd={"external": [etcd.url]})
         with yrnode(file.changed(access)) as node:
             event = node.wait_for_event("etcd", "etcd-writes-rejected")

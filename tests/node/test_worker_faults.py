@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import contextlib
 import shutil
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,8 +16,9 @@ import pytest
 from tests.support.cluster_file import node_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, hold_worker_state
-from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import Watched
+from tests.support.releases import build_checkout, use_datasystem
 from tests.support.ring import ACTIVE, FAILED, encode_topology
 from yrnode.config.load import load_cluster
 from yrnode.store.datasystem import DatasystemKeys
@@ -30,7 +30,8 @@ CHECKS = {"worker.registration": {"period": "200ms", "failures": 8}, "rank.cache
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(ranks=1, cache=True, checks=CHECKS), ready=True) as node:
+    """With datasystem 0.8.1, whose liveness file has a text, and whose registration in etcd a test can change."""
+    with yrnode(node_file(ranks=1, cache=True, checks=CHECKS).changed(use_datasystem()), ready=True) as node:
         yield node
 
 
@@ -96,10 +97,12 @@ def test_a_worker_that_stays_in_recovery_restarts_alone(node: RunningNode) -> No
 
 def test_a_worker_is_ready_only_as_an_active_member_of_the_topology(tmp_path: Path) -> None:
     # The installed worker writes the older format, so it gets a name under which yrnode does not look.
-    dscli, real = tmp_path / "dscli", str(BIN / "dscli")
-    dscli.write_text(f"#!{sys.executable}\nimport os, sys\nos.execv({real!r}, [*sys.argv, '--cluster_name', 'x'])")
+    dscli, real = tmp_path / "dscli", str(build_checkout() / "dscli")
+    dscli.write_text(
+        f"#!{build_checkout() / 'python'}\nimport os, sys\nos.execv({real!r}, [*sys.argv, '--cluster_name', 'x'])"
+    )
     dscli.chmod(0o755)
-    with yrnode(node_file(ranks=1, cache=True).changed({"bin.dscli": dscli})) as node:
+    with yrnode(node_file(ranks=1, cache=True).changed(use_datasystem() | {"bin.dscli": dscli})) as node:
 
         def put(key: str, value: bytes) -> None:
             post(etcd_url(node), "kv/put", {"key": encoded(key), "value": base64.b64encode(value).decode()})

@@ -25,8 +25,12 @@ from tests.support.cluster_file import ClusterFile
 from tests.support.waiting import scale, wait_until
 from tests.support.windows import add_windows
 from yrnode.process import process_table
+from yrnode.programs.base.spec.installed_datasystem import read_installation
 
 BIN = Path(sys.executable).parent
+HAS_COORDINATOR = read_installation((str(BIN / "dscli"),)).needs_coordinator
+"""False with Python 3.10 or glibc 2.34, which get datasystem 0.8.1."""
+CACHE_COMPONENTS = ("coordinator", "worker") if HAS_COORDINATOR else ("worker",)
 Stack = TypeVar("Stack", bound=Any)
 open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 """Ignores the proxies of the environment."""

@@ -24,6 +24,7 @@ from tests.support.keys import hold_worker_state
 from tests.support.node import RunningNode, yrnode
 from tests.support.prometheus import Prometheus, needs_prometheus, prometheus
 from tests.support.rank_client import ask, url
+from tests.support.releases import use_datasystem
 
 WINDOWS = {
     "yrnode.explain.status.cache_stats.COLD_S": 5.0,
@@ -39,7 +40,8 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(cache=True, args={"shutdown-timeout": 1}), ready=True) as node:
+    """With datasystem 0.8.1, whose registration in etcd a test can change."""
+    with yrnode(node_file(cache=True, args={"shutdown-timeout": 1}).changed(use_datasystem()), ready=True) as node:
         yield node
 
 

@@ -41,6 +41,7 @@ REDUCIBLE = {
     "datasystem client": "the installed SDK rejects a call of the worker's health checks",
     "datasystem flags": "the installed worker or coordinator does not run, lacks a flag or rejects a value, or "
     "`datasystem.args` has a flag that yrnode sets",
+    "coordinator": "since datasystem 0.10, something else in the cluster file has its port or its name",
     "worker's login": "before datasystem 0.10, the worker would have no certificate that etcd accepts",
     "page size": "the worker reports that its allocator does not support the host's page size",
     **dict.fromkeys(("memory", "huge pages"), "the kernel reports less total memory than `datasystem.shared_memory`"),

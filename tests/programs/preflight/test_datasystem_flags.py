@@ -47,14 +47,14 @@ def install(prefix, version, worker=WORKER_FLAGS, coordinator=COORDINATOR_FLAGS,
     return dscli
 
 
-def create(tmp_path, dscli, address="127.0.0.1", group=None, etcd=None, **datasystem):
+def create(tmp_path, dscli, address="127.0.0.1", group=None, etcd=None, name="serve", **datasystem):
     file = {
         "cluster": "c",
         "nodes": {"n0": {"address": address}},
         "bin": {"dscli": str(dscli)},
         "datasystem": datasystem,
         "etcd": etcd or {},
-        "groups": {"serve": {"model": "m", "ranks": {"n0": 1}, **(group or {})}},
+        "groups": {name: {"model": "m", "ranks": {"n0": 1}, **(group or {})}},
     }
     return create_context(tmp_path, json.dumps(file))
 
@@ -123,11 +123,13 @@ def test_the_rules_for_etcd_apply_only_to_a_worker_that_uses_it(tmp_path):
     assert with_etcd.check_login(create(tmp_path, new, etcd=etcd)) == []
 
 
-def test_the_coordinators_port_matters_only_if_there_is_one(tmp_path):
+def test_the_coordinators_port_and_name_matter_only_if_there_is_one(tmp_path):
     old, new = install(tmp_path / "old", "0.8.1", "etcd_address"), install(tmp_path, "0.10.1")
     for dscli, expected in ((old, 0), (new, 1)):
         context = create(tmp_path, dscli, "192.0.2.1", {"port": 31511})
-        assert len(host_checks.check_coordinator_port(context)) == expected
+        assert len(host_checks.check_coordinator_conflicts(context)) == expected
+        named = create(tmp_path, dscli, name="coordinator")
+        assert len(host_checks.check_coordinator_conflicts(named)) == expected
         assert len(host_checks.check_coordinator_access(context)) == expected
 
 

@@ -14,7 +14,7 @@ from yrnode.model.memory import MemoryStatus
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight import clock_sync, file_systems, network, ports
 from yrnode.programs.datasystem import preflight_memory as memory
-from yrnode.programs.datasystem import preflight_worker
+from yrnode.programs.datasystem.with_etcd import host_checks as with_etcd
 from yrnode.programs.vllm.preflight import kv_settings, rank_memory, rank_network
 
 MIB = 1024**2
@@ -289,13 +289,13 @@ def test_a_remote_file_system_is_a_warning() -> None:
 
 
 def test_the_path_of_the_liveness_file(tmp_path: Path) -> None:
-    assert preflight_worker.evaluate_liveness_path(Path("/etc/liveness")).severity == "blocker"
+    assert with_etcd.evaluate_liveness_path(Path("/etc/liveness")).severity == "blocker"
     (tmp_path / "file").write_text("")
-    assert "cannot be written" in preflight_worker.evaluate_liveness_path(tmp_path / "file/liveness").message
-    assert preflight_worker.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
+    assert "cannot be written" in with_etcd.evaluate_liveness_path(tmp_path / "file/liveness").message
+    assert with_etcd.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
     elsewhere = CLUSTER.replace("64MB}", f"64MB, args: {{liveness_check_path: {tmp_path}/x}}}}")
-    assert list_severities(preflight_worker.check_liveness_path(create_context(tmp_path, elsewhere))) == ["warning"]
-    assert preflight_worker.check_liveness_path(create_context(tmp_path)) == []
+    assert list_severities(with_etcd.check_liveness_path(create_context(tmp_path, elsewhere))) == ["warning"]
+    assert with_etcd.check_liveness_path(create_context(tmp_path)) == []
     assert list_severities(file_systems.check_file_systems(create_context(tmp_path))) == ["good"]
 
 

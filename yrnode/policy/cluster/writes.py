@@ -33,9 +33,12 @@ def write_records(
         conditions += [NoLaterRequest(cluster.store_version), require_replacements(cluster)]
     if operation is GroupOperation.START:
         conditions += require_used_fences(group, cluster)
-    deletes_ring = operation is GroupOperation.START and group.kind is GroupKind.CACHE
+    starts_cache = operation is GroupOperation.START and group.kind is GroupKind.CACHE
+    if starts_cache:
+        conditions.append(SameData(record.etcd_data_id))
+    deletes_ring = starts_cache and not record.coordinators
     if deletes_ring:
-        conditions += [SameData(record.etcd_data_id), require_unused_ring(group, cluster)]
+        conditions.append(require_unused_ring(group, cluster))
     return WriteRecords(operation, group.name, cause, record, tuple(conditions), coupled_records, deletes_ring)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.facts import ComponentView, Facts, FactView
 from yrnode.model.group import GroupState
-from yrnode.model.layout import RELAY, ROUTER
+from yrnode.model.layout import CACHE_GROUP, COORDINATOR, RELAY, ROUTER
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.revision import RolloutRequest
 from yrnode.policy.cluster import protocol
@@ -94,6 +94,8 @@ def _list_affected_components(request: ResolvedRequest) -> list[ComponentView]:
     facts = request.facts
     members = (name for group in facts.groups.values() if group.name in request.groups for name in group.members)
     names = {*request.singles, *members}
+    if CACHE_GROUP in request.groups:
+        names.add(COORDINATOR)
     if request.target == facts.node_name and request.is_node and routers.has_successor(facts):
         names.add(ROUTER)
     if ROUTER in names and request.verb is not RESTART:

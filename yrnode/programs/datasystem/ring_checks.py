@@ -135,7 +135,7 @@ class PeersCheck(_QueryCheck):
                 return result
             own_result = await self.test_key(helper, keys[own]) if own in keys else unknown("")
             return blame_peer(self.params["nodes"][peer], peer, own_result)
-        return ok(f"the keys of {len(peers)} other workers work") if peers else not_tested("no other worker has keys")
+        return ok(f"{len(peers)} other workers tested") if peers else not_tested("the ring has no other worker")
 
 
 def choose_peers(peers: list[str], suspect: str) -> list[str]:

@@ -9,10 +9,12 @@ import sys
 import psutil
 import pytest
 
+from tests.incidents.lab import own_row
 from tests.support.cache_keys import read_key_variables
 from tests.support.cluster import cluster
 from tests.support.cluster_file import DEFAULT_WORKER_TIMES, RARE_TESTS, address, cluster_file
 from tests.support.rank_client import check
+from tests.support.releases import build_checkout
 from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.usefixtures("quick_commands")]
@@ -90,6 +92,7 @@ def test_it_is_a_component_like_any_other(nodes):
         assert nodes["n0"].pids()["coordinator"] != pid
 
 
+@own_row("no majority of the coordinators responds")
 def test_a_worker_waits_for_a_stopped_coordinator_and_names_it(nodes):
     require(nodes["n0"], "stop", "coordinator", "--yes")
     nodes.wait("the report", lambda: check(nodes["n2"], "coordinator", "worker")[0] == "fail")
@@ -101,6 +104,7 @@ def test_a_worker_waits_for_a_stopped_coordinator_and_names_it(nodes):
     assert before.items() <= nodes.pids("worker").items()
 
 
+@own_row("a worker is stopped, or its node is shut down or fenced")
 def test_a_stopped_worker_is_taken_out_of_the_ring(nodes):
     require(nodes["n2"], "stop", "worker", "--yes")
     nodes.wait("its removal", lambda: "worker on n2: deregistered" in nodes["n0"].output.read_text())
@@ -110,6 +114,23 @@ def test_a_stopped_worker_is_taken_out_of_the_ring(nodes):
     wait_for_ring(nodes)
 
 
+@own_row("a node has a datasystem from the other side of 0.10")
+def test_a_node_with_another_release_starts_no_worker(nodes):
+    node, others = nodes["n2"], [nodes["n0"].pids(), nodes["n1"].pids()]
+    assert node.stop() == 0
+    node.program = build_checkout() / "yrnode"
+    node.start()
+    message = "this node has datasystem 0.8.1, but the cache runs 0.10 or later"
+    nodes.wait("the problem", lambda: message in nodes["n0"].cli("status").stdout)
+    assert node.pids()["worker"] is None
+    assert node.stop() == 0
+    del node.program
+    node.start()
+    wait_for_ring(nodes)
+    assert [nodes[name].pids()["worker"] for name in NODES[:2]] == [pids["worker"] for pids in others]
+
+
+@own_row("`etcd.nodes` changes, or a coordinator's node is replaced")
 def test_further_members_of_etcd_get_coordinators_only_with_the_rollout(nodes):
     nodes["n0"].config.write_text(str(nodes.file.changed({"etcd.nodes": NODES})))
     require(nodes["n0"], "apply", "--yes")
@@ -131,6 +152,7 @@ def test_further_members_of_etcd_get_coordinators_only_with_the_rollout(nodes):
     assert "keeps its earlier coordinators" not in nodes["n0"].cli("status").stdout
 
 
+@own_row("a coordinator exits, or is frozen for 10 s")
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_the_values_outlive_a_fault_of_all_coordinators(nodes, fault):
     with keeping_workers_and_values(nodes):
@@ -138,3 +160,16 @@ def test_the_values_outlive_a_fault_of_all_coordinators(nodes, fault):
         for pid in pids:
             os.kill(pid, fault)
         nodes.wait("new ones", lambda: not set(nodes.pids("coordinator").values()) & {*pids, None}, 90)
+
+
+@own_row("the machine of one of three coordinators fails")
+def test_the_others_go_on_without_any_one_of_them(nodes):
+    for number, name in enumerate(NODES):
+        others = [node for other, node in nodes.nodes.items() if other != name]
+        workers = [node.pids()["worker"] for node in others]
+        nodes[name].kill_everything()
+        nodes.wait("a smaller ring", lambda others=others: all(has_ring(node, 2) for node in others), 120)
+        nodes.wait("working keys", lambda number=number: count_values(nodes, (number + 1) % 3, "set") == VALUES)
+        nodes[name].start()
+        wait_for_ring(nodes)
+        assert [node.pids()["worker"] for node in others] == workers
