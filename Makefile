@@ -69,7 +69,7 @@ define install
 endef
 
 .PHONY: demo demo-model lint docs manual examples packages lock clean
-.PHONY: test quick-suite test-latest-python test-acceptance test-all test-release
+.PHONY: test quick-suite test-latest-python test-acceptance test-all test-release test-newest
 .PHONY: etcd parts systemd-python chromium podman docker qemu
 .PHONY: vllm-lab chat-model arm-package other-versions coding-agents mooncake
 .PHONY: bench outages week
@@ -102,6 +102,10 @@ test-all test-release: test-%: $(FOR_STACKS) docker
 	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) $* --install $(or $(ARGS),--results=.test-$*.jsonl)
 
 test-all: $(if $(ARGS),,lint)
+
+# The latest releases of outside programs and libraries, in build/newest. `ARGS=--help` lists the options.
+test-newest: $(VENV)/.dev
+	@$(TEST_ENV) $(PY) -m tests.ci.newest $(ARGS)
 
 # The etcd of the wheel does not count, which is in PATH while .venv is activated.
 etcd:

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.ci import newest
 from tests.ci.acceptance import SCENARIOS
 from tests.ci.results import read_results
 from tests.support.pages import ROOT
@@ -17,8 +18,9 @@ def test_each_guide_has_a_scenario():
     assert {name for name, tests in SCENARIOS.items() if tests and name.startswith("guides/")} == guides
 
 
-def test_the_scenarios_exist():
-    for scenario in (test for tests in SCENARIOS.values() for test in tests):
+@pytest.mark.parametrize("lists", [SCENARIOS.values(), [subject.tests for subject in newest.SUBJECTS.values()]])
+def test_the_named_tests_exist(lists):
+    for scenario in (test for tests in lists for test in tests):
         file, _, name = scenario.partition("::")
         expected = f"def {name.partition('[')[0]}(" if name else "def test_"
         assert expected in (ROOT / "tests" / file).read_text(), scenario
