@@ -23,8 +23,8 @@ RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.30.0rc2 0.35.0rc1
 NEWEST_LAB := $(ASCEND)/$(lastword $(RELEASES))/.installed
 ROUTER := .vllm-router
 ROUTER_RELEASE := vllm-router==0.1.17
-AGENT_RELEASES := @anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.4 opencode-ai@1.19.5
-MOONCAKE_RELEASE := mooncake-transfer-engine-non-cuda==0.3.13.post1
+AGENT_RELEASES := @anthropic-ai/claude-code@2.1.361 @openai/codex@0.183.0 opencode-ai@1.19.6
+MOONCAKE_RELEASE := mooncake-transfer-engine-non-cuda==0.3.15
 VERSIONS := .versions
 # The release beside which the relay's cost is measured.
 PEER_ROUTER := $(VERSIONS)/vllm-router-0.2.0
@@ -224,15 +224,15 @@ $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r $<
 	@touch $@
 
-# Coding agents: 1.1 GB. Needs npm. After a change of their releases, remove the directory.
-$(VENV)/agents/.done: | $(VENV)/.dev
+# Coding agents: 1.1 GB. Needs npm.
+$(VENV)/agents/.done: Makefile | $(VENV)/.dev
 	npm install --silent --no-audit --no-fund --prefix $(@D) $(AGENT_RELEASES)
 	@touch $@
 
 coding-agents: $(VENV)/agents/.done
 
 # The master of Mooncake's KV pool: 200 MB. Its library needs Debian and root.
-$(VENV)/mooncake/.done: | $(VENV)/.dev
+$(VENV)/mooncake/.done: Makefile | $(VENV)/.dev
 	$(PY) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: $(MOONCAKE_RELEASE)
 	@touch $@

@@ -13,7 +13,7 @@ from tests.support.block_cluster import block_cluster
 
 MASTER = "service/master"
 CLIENT_TTL_S = 20
-"""For so long, Mooncake's master keeps the keys of a replica that has died. The guides have 120 s."""
+"""For twice so long, Mooncake's master keeps the keys of a replica that has died. The guides have 120 s."""
 
 
 def find_mooncake():

@@ -1,9 +1,8 @@
 """Connects vllm-ascend's backend to Mooncake's real store, over TCP. ASCEND_LAB_MOONCAKE is the package's folder."""
 
-import functools
-import importlib.util
+import importlib
 import os
-from types import ModuleType
+import sys
 from typing import Any
 
 from ascend_lab import faults
@@ -22,21 +21,22 @@ _SETTINGS = (
 _TRANSFER_FAILED = -800
 
 
-@functools.cache
-def _import_real_store() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("store", f"{os.environ['ASCEND_LAB_MOONCAKE']}/store.so")
-    return importlib.util.module_from_spec(spec)
-
-
-def create_replicate_config() -> Any:
-    return _import_real_store().ReplicateConfig()
+def install() -> None:
+    """Import the real `mooncake.store`. The package's other modules remain for the lab to replace."""
+    sys.path.append(os.path.dirname(os.environ["ASCEND_LAB_MOONCAKE"]))
+    store = importlib.import_module("mooncake.store")
+    sys.path.pop()
+    TcpStore.real_class = store.MooncakeDistributedStore
+    store.MooncakeDistributedStore = TcpStore
 
 
 class TcpStore:
     """The backend accepts only the protocol `ascend`, and gives its memory to the lab's transfer engine."""
 
+    real_class: type
+
     def __init__(self) -> None:
-        self._store = _import_real_store().MooncakeDistributedStore()
+        self._store = self.real_class()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
