@@ -82,7 +82,7 @@ def test_the_life_of_a_copy(site, installed, tmp_path):
     site.change({"deploy.image": f"own:{LATEST}"})
     with site.unchanged():
         assert f"openyuanrong-datasystem=={ETCD_DATASYSTEM}" in site.deploy(without_wheels, code=1)
-    site.deploy()
+    assert f"its own datasystem {LATEST} is not used" in site.deploy()
     assert_only_in_use(host, COPY, ETCD_DATASYSTEM)
 
     site.change({"datasystem.version": LATEST})
@@ -118,8 +118,10 @@ def test_a_cluster_keeps_its_datasystem_until_the_operator_moves_it(site):
     assert count_external_hits(site, 1, "old") > 0.9 * PROMPT_WORDS
 
     with Client(site.desk, f"http://{ADDRESS}:8000", MODEL, waits=True, headers=site.headers) as client:
-        for version, release in ((LATEST, LATEST), (REMOVED, ETCD_DATASYSTEM)):
-            site.change({"datasystem.version": version})
+        # With --yes, a file that equals an earlier revision would be refused as stale.
+        rollback = {"datasystem.version": REMOVED, "restarts.limit": 7}
+        for changes, release in (({"datasystem.version": LATEST}, LATEST), (rollback, ETCD_DATASYSTEM)):
+            site.change(changes)
             assert "cache (the cache starts empty)" in site.deploy(WITH_ETCD)
             for host in hosts:
                 assert_only_in_use(host, "/", release)

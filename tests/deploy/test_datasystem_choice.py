@@ -88,6 +88,7 @@ def running(release, **fields):
         pytest.param([running(OLD, given=(NEW,))], [None], "set datasystem.version: 0.10.1", id="given, running"),
         pytest.param([{"present": OLD, "given": (NEW,)}], [None], NEW, id="given, stopped"),
         pytest.param([running(OLD), running(NEW), {}], [None], "cannot be mixed", id="new host in a mixed cluster"),
+        pytest.param([running(OLD), running(NEW)], [None, NEW], "cannot be mixed", id="rollback to a mixture"),
         pytest.param([{"present": OLD}, {"present": NEW}], [None], "cannot be mixed", id="stopped mixed cluster"),
     ],
 )

@@ -98,6 +98,13 @@ def stage_datasystems(
     for version in filter(None, versions):
         if not (has_default and version == default):
             _stage_release(machine, host, name_release_link(version), version)
+    used = versions[0] or default
+    is_new = host.has_new_image or host.present is None
+    if is_new and found.own and found.own.release not in ("", used):
+        machine.datasystem_warning = (
+            f"its own datasystem {found.own.release} is not used, because the cluster has {used}; "
+            "to change that, set datasystem.version"
+        )
 
 
 def _stage_default(machine: StagedMachine, host: DatasystemHost, release: str) -> bool:

@@ -58,7 +58,9 @@ def choose_defaults(hosts: Sequence[DatasystemHost], versions: Sequence[str | No
     if not members or (is_given_unused and not is_running):
         release = versions[0] or _choose_first_release(hosts)
         return {host.name: release for host in hosts}
-    if len(releases - {""}) > 1 and not versions[0] and not (is_running and len(members) == len(hosts)):
+    # Hosts that already run different releases do not block a deployment that leaves them so.
+    changes_nothing = is_running and len(versions) == 1 and all(host.present is not None for host in hosts)
+    if len(releases - {""}) > 1 and not (versions[0] or changes_nothing):
         raise _refuse_mixture({host.name: host.present or "" for host in members})
     own = {host.name: host.present for host in members}
     common = next((host.present for host in members if host.present), "")

@@ -91,6 +91,8 @@ class StagedMachine:
         """The programs of the host or the image that take the place of an earlier copy."""
         self.datasystem_problem = ""
         """Why the host gets no datasystem although it needs one, and what to do."""
+        self.datasystem_warning = ""
+        """Why the datasystem of a new host or image is not used."""
         self._driver: DriverReport | None = None
 
     @property

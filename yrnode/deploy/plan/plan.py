@@ -254,6 +254,7 @@ def _list_warnings(hosts: ObservedHosts) -> Iterator[str]:
     if old := [node.version for node in hosts.nodes if node.version and is_before(node.version, __version__)]:
         yield f"the upgrade does not restart ranks, but you cannot downgrade to {old[-1]} afterwards"
     yield from hosts.container_warnings
+    yield from format_by_node((n.name, n.datasystem_warning) for n in hosts.nodes if n.datasystem_warning)
     yield from format_by_node(
         (n.name, line) for n in hosts.nodes if n.is_running for line in _warn_of_running_node(n)
     )

@@ -47,6 +47,7 @@ class ObservedNode:
     new_programs: Sequence[str] = ()
     own_dscli: Path | None = None
     """The datasystem of the host or image, if it replaces an earlier copy."""
+    datasystem_warning: str = ""
     new_files: Sequence[Path] = ()
     overwritten_files: Sequence[Path] = ()
     """The new files that replace an existing one with other content, except for the cluster file."""

@@ -53,6 +53,7 @@ def _observe_node(node: DeployedNode) -> ObservedNode:
         has_systemd=node.has_systemd,
         new_programs=machine.list_new_programs(),
         own_dscli=next(iter(machine.own_programs.values()), None),
+        datasystem_warning=machine.datasystem_warning,
         new_files=list(node.new_files),
         overwritten_files=sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}),
     )
