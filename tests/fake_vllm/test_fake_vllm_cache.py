@@ -1,9 +1,8 @@
-"""The external cache of the fake vLLM, with a real datasystem worker and etcd."""
+"""The external cache of the fake vLLM, with a real datasystem worker and its coordinator."""
 
 import contextlib
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -15,7 +14,9 @@ import pytest
 
 from tests.fake_vllm.servers import Background, unique
 from tests.support.etcd import free_port
+from tests.support.node import HAS_COORDINATOR
 from tests.support.waiting import scale, wait_until
+from yrnode.programs.base.spec.installed_datasystem import read_installation
 
 pytestmark = pytest.mark.long
 
@@ -36,29 +37,26 @@ CONFIG = {
 FLAGS = ["--kv-transfer-config", json.dumps(CONFIG), "--fake-load-time", 0]
 NAMES = ["prefix_cache_queries", "prefix_cache_hits", "external_prefix_cache_queries", "external_prefix_cache_hits"]
 DSCLI = Path(sys.executable).with_name("dscli")
+PACKAGE = read_installation((str(DSCLI),)).package
 
 
 class Store:
-    """etcd and one datasystem worker in a directory of their own."""
+    """A coordinator and one datasystem worker in a directory of their own."""
 
     def __init__(self, directory):
         self.dir = directory
-        self.client, self.peer, self.port = free_port(), free_port(), free_port()
+        self.coordinator_port, self.port = free_port(), free_port()
         self.address = f"127.0.0.1:{self.port}"
-        etcd = Path(sys.executable).with_name("etcd")
-        urls = [f"http://127.0.0.1:{port}" for port in (self.client, self.peer)]
+        self.flags = ["--coordinator_address", f"127.0.0.1:{self.coordinator_port}"]
+        self.flags += ["--node_timeout_s", "5", "--node_dead_timeout_s", "10", "--max_log_size", "10"]
         argv = [
-            str(etcd if etcd.exists() else shutil.which("etcd")),
-            "--name",
-            "e",
-            "--data-dir",
-            f"{directory}/etcd",
+            PACKAGE / "datasystem_coordinator",
+            *map("=".join, zip(self.flags[::2], self.flags[1::2], strict=True)),
         ]
-        argv += ["--listen-client-urls", urls[0], "--advertise-client-urls", urls[0], "--listen-peer-urls", urls[1]]
-        argv += ["--initial-advertise-peer-urls", urls[1], "--initial-cluster", f"e={urls[1]}"]
-        with open(f"{directory}/etcd.log", "wb") as log:
-            self.etcd = subprocess.Popen(argv, stdout=log, stderr=log)
-        wait_until(lambda: self._open(self.client), 20)
+        with open(f"{directory}/coordinator.log", "wb") as log:
+            env = {"LD_LIBRARY_PATH": PACKAGE / "lib"}
+            self.coordinator = subprocess.Popen(argv, cwd=directory, env=env, stdout=log, stderr=log)
+        wait_until(lambda: self._open(self.coordinator_port), 20)
         self.start()
 
     @staticmethod
@@ -68,25 +66,24 @@ class Store:
 
     def start(self):
         argv = [DSCLI, "start", "-t", "60", "-d", self.dir, "-w", "--worker_address", self.address]
-        argv += ["--etcd_address", f"127.0.0.1:{self.client}", "--shared_memory_size_mb", "128"]
-        argv += ["--node_timeout_s", "5", "--node_dead_timeout_s", "10", "--max_log_size", "10"]
+        argv += ["--shared_memory_size_mb", "128", *self.flags]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(90), check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         self.pid = int(done.stdout.rpartition("PID:")[2])
 
     def close(self):
-        for pid in (self.pid, self.etcd.pid):
+        for pid in (self.pid, self.coordinator.pid):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self.etcd.wait(scale(30))
+        self.coordinator.wait(scale(30))
         with contextlib.suppress(ChildProcessError):
             wait_until(lambda: os.waitpid(self.pid, os.WNOHANG)[0], 30)
 
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory, _subreaper):
-    if not DSCLI.exists():
-        pytest.skip("no dscli beside this Python (no datasystem wheel for it)")
+    if not HAS_COORDINATOR:
+        pytest.skip("no datasystem 0.10 beside this Python (no wheel for it)")
     with tempfile.TemporaryDirectory(prefix="yrs") as directory:
         store = Store(directory)
         try:

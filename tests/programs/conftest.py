@@ -34,6 +34,9 @@ etcd: {nodes: [n0, n1, n2]}
 groups: {serve: {ranks: {n3: 1}, model: /models/m}}
 """
 
+WITH_ETCD = "bin: {dscli: /datasystem-0.8/dscli}\n"
+"""A line for a cluster file. A dscli whose package is not found counts as one whose workers use etcd."""
+
 HostOf = Callable[..., Host]
 
 

@@ -163,7 +163,7 @@ IN_USE = "ZMQ bind to tcp://127.0.0.1:21881 unsuccessful: Address already in use
                 DSCLI,
                 "[ERROR] Start failed: Missing required: either etcd_address or metastore_address must be specified",
             ],
-            R.CONFIGURATION,
+            R.WRONG_DATASYSTEM,
             "[ERROR] Start failed: Missing required: either etcd_address or metastore_address must be specified",
         ),
         (
@@ -208,7 +208,8 @@ def test_a_real_dscli_with_an_unknown_flag(tmp_path: Path, demo_host: Host) -> N
     dscli = by_name(demo_host)["worker"].argv[0]
     if not Path(dscli).is_absolute():
         pytest.skip("no dscli")
-    where = ["--worker_address", f"127.0.0.1:{free_port()}", "--etcd_address", f"127.0.0.1:{free_port()}"]
+    meeting_place = "--coordinator_address" if by_name(demo_host)["worker"].uses_coordinator else "--etcd_address"
+    where = ["--worker_address", f"127.0.0.1:{free_port()}", meeting_place, f"127.0.0.1:{free_port()}"]
     argv = [dscli, "start", "-t", "30", "-d", str(tmp_path), "-w", *where, "--foo_bar", "1"]
     done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=scale(60), check=False)
     found = explain_exit(

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.programs.conftest import BASE, CALLER, PAIR, THREE, HostOf, by_name, flags
+from tests.programs.conftest import BASE, CALLER, PAIR, THREE, WITH_ETCD, HostOf, by_name, flags
+from tests.support.node import HAS_COORDINATOR
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RequiredPort
@@ -23,27 +24,33 @@ from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.vllm.checks.engine_progress import OVERTAKEN_PERIODS
 
 BIN = Path(sys.executable).parent
+needs_coordinator = pytest.mark.skipif(not HAS_COORDINATOR, reason="needs datasystem 0.10")
 
 
+@needs_coordinator
 def test_the_components_of_the_demo_in_the_order_of_their_start(demo_host: Host) -> None:
     specs = node.build_specs(demo_host)
     assert [(s.name, s.kind, s.tier, s.group, s.rank) for s in specs] == [
         ("etcd", "etcd", Tier.ETCD, None, None),
+        ("coordinator", "coordinator", Tier.COORDINATOR, None, None),
         ("worker", "worker", Tier.CACHE, None, None),
         ("rank/serve/0", "rank", Tier.ENGINE, "serve", 0),
         ("rank/serve/1", "rank", Tier.ENGINE, "serve", 1),
     ]
     state = demo_host.directories.state_dir
-    assert [s.working_dir for s in specs] == [state / n for n in ("etcd", "worker", "rank-serve-0", "rank-serve-1")]
-    assert len({s.log_file for s in specs}) == 4
+    names = ("etcd", "coordinator", "worker", "rank-serve-0", "rank-serve-1")
+    assert [s.working_dir for s in specs] == [state / name for name in names]
+    assert len({s.log_file for s in specs}) == 5
     assert {s.log_file.parent for s in specs} == {demo_host.directories.log_dir}
 
 
+@needs_coordinator
 def test_the_gates_of_every_component(demo_host: Host) -> None:
     gates = {s.name: [c.name for c in s.gates] for s in node.build_specs(demo_host)}
     assert gates == {
         "etcd": ["write"],
-        "worker": ["registration", "ring", "kv"],
+        "coordinator": ["health"],
+        "worker": ["coordinator", "registration", "kv"],
         "rank/serve/0": ["health", "canary", "cache"],
         "rank/serve/1": ["health", "canary", "cache"],
     }
@@ -65,14 +72,14 @@ TLS = {"etcd_ca": "/t/ca", "etcd_cert": "/t/c", "etcd_key": "/t/k"}
 
 def test_the_worker_uses_etcds_certificates_unless_it_has_its_own(create_host: HostOf) -> None:
     tls = "  tls: {ca: /t/ca, cert: /t/c, key: /t/k}\n"
-    found = by_name(create_host(f"{BASE}etcd:\n{tls}", "n0"))
+    found = by_name(create_host(f"{BASE}{WITH_ETCD}etcd:\n{tls}", "n0"))
     worker = flags(found["worker"].argv)
     assert {k: v for k, v in worker.items() if k in TLS} == TLS
     assert (worker["enable_etcd_auth"], worker["etcd_address"]) == ("true", "10.0.0.1:2379")
     own = flags(found["etcd"].argv)
     assert (own["listen-client-urls"], own["peer-key-file"]) == ("https://10.0.0.1:2379", "/t/k")
     assert (own["client-cert-auth"], own["peer-client-cert-auth"]) == ("true", "true")
-    text = f"{BASE}etcd:\n{tls}  auth: {{user: u, password_file: /t/p}}\n"
+    text = f"{BASE}{WITH_ETCD}etcd:\n{tls}  auth: {{user: u, password_file: /t/p}}\n"
     text += "datasystem:\n  args: {etcd_cert: /t/wc, etcd_key: /t/wk}\n"
     found = by_name(create_host(text, "n0"))
     worker = flags(found["worker"].argv)
@@ -154,7 +161,7 @@ groups: {serve: {ranks: {e: 1}, model: m}}
         assert given[f"{side}trusted-ca-file"] == "/t/ca.pem"
         assert (given[f"{side}cert-file"], given[f"{side}key-file"]) == ("/t/cert.pem", "/t/key.pem")
     assert "etcd" not in by_name(create_host(text, "e"))
-    worker = flags(by_name(create_host(text, "e"))["worker"].argv)
+    worker = flags(by_name(create_host(text + WITH_ETCD, "e"))["worker"].argv)
     assert worker["etcd_address"] == "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"
 
 
@@ -193,6 +200,7 @@ def test_the_start_timeout_of_a_worker(create_host: HostOf, keys: str, expected:
     assert worker.start_timeout_s == expected
 
 
+@needs_coordinator
 def test_the_command_line_of_the_worker(demo_host: Host) -> None:
     spec = by_name(demo_host)["worker"]
     directory = demo_host.directories.state_dir / "worker"
@@ -201,12 +209,12 @@ def test_the_command_line_of_the_worker(demo_host: Host) -> None:
     assert head == (str(BIN / "dscli"), "start", "-t", "90", "-d", str(directory))
     assert flags(tail) == {
         "worker_address": "127.0.0.1:24881",
-        "etcd_address": "127.0.0.1:23579",
+        "coordinator_address": "127.0.0.1:24882",
         "shared_memory_size_mb": "512",
         "node_timeout_s": "5",
         "node_dead_timeout_s": "10",
         "unix_domain_socket_dir": str(demo_host.get_run_dir("worker")),
-        "liveness_check_path": str(directory / "liveness"),
+        "health_check_path": str(directory / "liveness"),
         "max_log_size": "100",
         "max_log_file_num": "5",
     }
@@ -231,10 +239,28 @@ def test_the_kv_check_runs_with_the_python_that_has_the_sdk(demo_host: Host) -> 
     assert "no_proxy" in params["env"]
 
 
-def test_every_setting_of_the_datasystem(create_host: HostOf) -> None:
+@needs_coordinator
+@pytest.mark.parametrize(("text", "nodes"), [(BASE, ["n0"]), (PAIR, ["n1"]), (THREE, ["n0", "n1", "n2"])])
+def test_the_nodes_of_etcd_have_coordinators_with_the_timeouts_of_the_workers(create_host, text, nodes) -> None:
+    text += "datasystem: {node_timeout: 55s, coordinator_port: 4000}\n"
+    hosts = {name: by_name(create_host(text, name)) for name in create_host(text).cluster.nodes}
+    addresses = ",".join(f"10.0.0.{int(name[1]) + 1}:4000" for name in nodes)
+    assert [name for name, specs in hosts.items() if "coordinator" in specs] == nodes
+    assert {flags(specs["worker"].argv)["coordinator_address"] for specs in hosts.values()} == {addresses}
+    given = flags(hosts[nodes[0]]["coordinator"].argv)
+    assert given["coordinator_raft_initial_peers"] == (addresses if nodes[1:] else "")
+    assert (given["node_timeout_s"], given["node_dead_timeout_s"]) == ("55", "60")
+
+
+@pytest.mark.parametrize(
+    ("programs", "devices_flag"),
+    [(WITH_ETCD, "remote_h2d_device_ids"), pytest.param("", "ascend_device_ids", marks=needs_coordinator)],
+)
+def test_every_setting_of_the_datasystem(create_host: HostOf, programs: str, devices_flag: str) -> None:
     spec = by_name(
         create_host(
             BASE
+            + programs
             + """
 datasystem:
   port: 19000
@@ -258,14 +284,14 @@ datasystem:
     given = flags(spec.argv[split + 1 :])
     assert given["shared_memory_size_mb"] == "2048"
     assert (given["node_timeout_s"], given["node_dead_timeout_s"]) == ("30", "60")
-    assert (given["enable_huge_tlb"], given["remote_h2d_device_ids"]) == ("true", "0,1")
+    assert (given["enable_huge_tlb"], given[devices_flag]) == ("true", "0,1")
     assert given["arena_per_tenant"] == "1"
     assert given["cluster_name"] == "ds2"
     # The user's value replaces the derived one.
     assert (given["rpc_thread_num"], given["max_log_size"]) == ("32", "50")
     assert given["enable_worker_worker_batch_get"] == "true"
     assert spec.argv.count("--max_log_size") == 1
-    ring = next(c.params for c in spec.checks if c.name == "ring")
+    ring = next(c.params for c in spec.checks if c.name == "registration")
     assert (ring["address"], ring["cluster_name"]) == ("10.0.0.1:19000", "ds2")
 
 
@@ -352,6 +378,7 @@ def test_a_custom_router_command(create_host: HostOf) -> None:
 # checks
 
 
+@needs_coordinator
 def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: HostOf) -> None:
     specs = [
         *node.build_specs(demo_host),
@@ -359,7 +386,8 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
     ]
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
     # Only a rank with sleep mode, a key or a relay, and a router with several models or of kind relay have these.
-    special = ("sleep", "keys", "models", "resume", "handoff", "release", "relay")
+    # Only a worker that uses etcd has `ring`.
+    special = ("ring", "sleep", "keys", "models", "resume", "handoff", "release", "relay")
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
         kind: tuple(check.name for check in program.checks if check.name not in special)
         for kind, program in PROGRAMS.items()

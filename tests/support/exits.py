@@ -18,5 +18,5 @@ def explain_exit(
 ) -> Cause:
     """`name`: it begins with the component's kind. `fields`: of its spec."""
     fields = {"working_dir": Path("/none"), "log_file": Path("/none/log"), **fields}
-    spec = ComponentSpec(name, name.partition("/")[0], Tier.ENGINE, (), {}, **fields)
+    spec = ComponentSpec(name, name.partition("/")[0], Tier.ENGINE, ("/none",), {}, **fields)
     return specs.explain_exit(UnexpectedExit(spec, status, was_ready, lines, pid))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.programs.preflight.contexts import create_context
 from tests.programs.preflight.test_ascend_versions import tool
-from tests.support.node import BIN
+from tests.support.node import BIN, HAS_COORDINATOR
 from yrnode.model.cause import Reason
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.program import UnexpectedExit
@@ -26,9 +26,7 @@ COORDINATOR_FLAGS = (
     "coordinator_address coordinator_raft_initial_peers coordinator_raft_data_dir node_timeout_s "
     "node_dead_timeout_s log_dir max_log_size max_log_file_num"
 )
-needs_real = pytest.mark.skipif(
-    not read_installation((str(BIN / "dscli"),)).needs_coordinator, reason="needs datasystem 0.10"
-)
+needs_real = pytest.mark.skipif(not HAS_COORDINATOR, reason="needs datasystem 0.10")
 
 
 def install(prefix, version, worker=WORKER_FLAGS, coordinator=COORDINATOR_FLAGS, python=PYTHON):

@@ -294,6 +294,7 @@ def test_the_path_of_the_liveness_file(tmp_path: Path) -> None:
     assert "cannot be written" in with_etcd.evaluate_liveness_path(tmp_path / "file/liveness").message
     assert with_etcd.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
     elsewhere = CLUSTER.replace("64MB}", f"64MB, args: {{liveness_check_path: {tmp_path}/x}}}}")
+    elsewhere = elsewhere.replace("bin: {", "bin: {dscli: /datasystem-0.8/dscli, ")
     assert list_severities(with_etcd.check_liveness_path(create_context(tmp_path, elsewhere))) == ["warning"]
     assert with_etcd.check_liveness_path(create_context(tmp_path)) == []
     assert list_severities(file_systems.check_file_systems(create_context(tmp_path))) == ["good"]

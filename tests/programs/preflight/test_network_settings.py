@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
+from tests.support.cluster_file import ClusterFile
 from yrnode.config import local_node
 from yrnode.process import stalled_connections
 from yrnode.programs.base.checks import address
@@ -92,7 +93,8 @@ def test_a_host_that_cannot_end_stalled_connections(tmp_path, monkeypatch, text,
     (tmp_path / "proc/self/status").write_text(f"CapEff:\t0\nCapBnd:\t{capabilities:016x}\n")
     monkeypatch.setattr("yrnode.process.pidfd.open_pidfd", lambda _: os.open(tmp_path, os.O_RDONLY))
     monkeypatch.setattr(stalled_connections, "copy_descriptor", lambda fd, _: os.dup(fd if is_new_kernel else -1))
-    found = preflight_worker.check_network_timeout(create_context(tmp_path, text, root=tmp_path))
+    file = ClusterFile.parse(str(text)).changed({"bin.dscli": "/datasystem-0.8/dscli"})
+    found = preflight_worker.check_network_timeout(create_context(tmp_path, str(file), root=tmp_path))
     assert ["SYS_PTRACE" in finding.advice and "90s" in finding.advice for finding in found] == [True] * warns
 
 

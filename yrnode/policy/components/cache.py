@@ -40,7 +40,7 @@ def find_failure(group: GroupView, facts: Facts) -> Cause | None:
         return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
     if cause := coordinators.find_restart_cause(group, facts):
         return cause
-    if facts.settings.only_exits:
+    if facts.settings.only_exits or group.record.coordinators:
         return None
     for name in group.members:
         worker = facts.components[name]
