@@ -99,7 +99,7 @@ def test_a_worker_waits_for_a_stopped_coordinator_and_names_it(nodes):
     before = nodes.pids("worker")
     os.kill(before.pop("n1 worker"), signal.SIGKILL)
     nodes.wait("the problem", lambda: "waits for the coordinator on n0" in nodes["n1"].cli("status").stdout)
-    require(nodes["n0"], "start", "coordinator")
+    require(nodes["n0"], "start", "coordinator", "--yes")
     wait_for_ring(nodes)
     assert before.items() <= nodes.pids("worker").items()
 
@@ -110,7 +110,7 @@ def test_a_stopped_worker_is_taken_out_of_the_ring(nodes):
     nodes.wait("its removal", lambda: "worker on n2: deregistered" in nodes["n0"].output.read_text())
     nodes.wait("a smaller ring", lambda: has_ring(nodes["n0"], 2))
     nodes.wait("working keys", lambda: count_values(nodes, 1, "set") == VALUES)
-    require(nodes["n2"], "start", "worker")
+    require(nodes["n2"], "start", "worker", "--yes")
     wait_for_ring(nodes)
 
 
