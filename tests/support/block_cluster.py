@@ -180,18 +180,18 @@ class BlockCluster:
         env = {"DATASYSTEM_CLIENT_LOG_DIR": str(self.nodes.dir), **read_key_variables(self.nodes["n1"].home)}
         subprocess.run([*words, netns.address(0), netns.address(1)], env=env, check=True, timeout=scale(120))
 
-    def signal_worker(self, node, number):
-        """Return its pid."""
-        pid = self.nodes[node].component("worker")["pid"]
+    def signal_worker(self, node, number, name="worker"):
+        """Return its pid. `name`: another component of the cache instead."""
+        pid = self.nodes[node].component(name)["pid"]
         os.kill(pid, number)
         return pid
 
-    def wait_for_new_worker(self, node, old_pid):
+    def wait_for_new_worker(self, node, old_pid, name="worker"):
         def is_replaced():
-            worker = self.nodes[node].component("worker")
-            return worker.get("pid") != old_pid and worker.get("state") == "ready"
+            component = self.nodes[node].component(name)
+            return component.get("pid") != old_pid and component.get("state") == "ready"
 
-        self.nodes.wait("new worker", is_replaced, 180)
+        self.nodes.wait(f"new {name}", is_replaced, 180)
 
     @contextlib.contextmanager
     def under_load(self, documents, *, base=RELAY, clients=4, tokens=12, seconds=None, seed=0):

@@ -11,6 +11,7 @@ import os
 import queue
 import re
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -21,6 +22,7 @@ KEYS_PER_CALL = 512
 """The most keys in one call of the datasystem's client, which accepts fewer than 2000."""
 LOAD_STUCK = -1
 """The result of `load`, instead of a count, if the load neither ends nor fails."""
+_CONNECT_PERIOD_S = 0.5
 _MAX_KEY_LENGTH = 1024
 _FORBIDDEN_IN_KEY = re.compile(r"[^\w!@#%^*()+=:;-]", re.ASCII)
 _CHECK_NETWORK = "Check network and yuanrong service."
@@ -64,6 +66,19 @@ def _read_settings() -> dict[str, Any]:
     raise ValueError("neither YR_CONFIG_PATH nor DS_WORKER_ADDR is set")
 
 
+def _connect(client: Any, timeout_s: float) -> None:
+    """Wait for a worker that restarts, as a real rank does with the cache plug-in."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            client.init()
+            return
+        except RuntimeError as error:
+            if time.monotonic() >= deadline or "RPC peer dead" not in str(error):
+                raise
+        time.sleep(_CONNECT_PERIOD_S)
+
+
 class ExternalCache:
     """The client of one Worker. Raises RuntimeError or ValueError if the datasystem worker cannot be reached."""
 
@@ -79,7 +94,7 @@ class ExternalCache:
         connect_ms = settings.get("connect_timeout_ms", 9000)
         request_ms = settings.get("request_timeout_ms", 0)
         self._client = KVClient(host, int(port), int(connect_ms), req_timeout_ms=int(request_ms))
-        self._client.init()
+        _connect(self._client, int(connect_ms) / 1000)
         self.connection_lost = False
         self._keep_buffers = options.fake_keep_read
         self._buffers: list[Any] = []

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.waiting import scale, wait_until
-from yrnode.injected.cache_plugin import breaker
+from yrnode.injected.cache_plugin import breaker, guarded_client
 from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, split_batches
 from yrnode.injected.cache_plugin.breaker import PROBE_KEYS, Breaker
 from yrnode.injected.cache_plugin.copy_progress import CopyProgress, ProgressSlot
@@ -247,8 +247,25 @@ def test_a_rank_that_the_worker_rejects_serves_without_the_cache(tmp_path, messa
     assert "DATASYSTEM_SECRET_KEY" in read_state_files(tmp_path).last_error
 
 
-def test_any_other_failure_to_connect_ends_the_start(tmp_path):
+def test_a_start_waits_for_a_worker_that_restarts(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.client.init = Mock(side_effect=[RuntimeError("code: [RPC peer dead], msg: [Connection refused]"), None])
+    worker.guarded.init()
+    assert (worker.client.init.call_count, worker.lookup()) == (2, [True] * len(KEYS))
+
+
+def test_any_lasting_failure_to_connect_ends_the_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(guarded_client, "CONNECT_PATIENCE_S", 0.5)
     worker = Worker(tmp_path, 0)
     worker.client.init = Mock(side_effect=UNAVAILABLE)
-    with pytest.raises(RuntimeError, match="the worker is gone"):
+    with pytest.raises(RuntimeError, match=r"cannot connect to its worker: .*the worker is gone"):
         worker.guarded.init()
+
+
+def test_copies_stay_in_the_thread_that_has_the_device(tmp_path):
+    worker = Worker(tmp_path, 0)
+    threads = []
+    worker.client.faults = dict.fromkeys(("load", "save"), lambda _: threads.append(threading.current_thread()))
+    worker.load()
+    worker.save()
+    assert threads == [threading.current_thread()] * 2 * len(BATCHES)

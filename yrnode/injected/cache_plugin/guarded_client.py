@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import re
 import time
 from collections.abc import Sequence
@@ -10,11 +11,15 @@ from typing import Any
 
 from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
 from yrnode.injected.cache_plugin.breaker import PROBE_KEYS, Breaker
+from yrnode.injected.cache_plugin.bridge import SDK_DISTRIBUTION
 from yrnode.injected.cache_plugin.copy_progress import Copy, CopyProgress
 from yrnode.injected.cache_plugin.save_gate import SaveGate
 from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
 
+CONNECT_PATIENCE_S = 60.0
+"""Long enough for a restart of the worker. A failed start would cost the group the loading of its weights."""
+_CONNECT_PERIOD_S = 1.0
 _WAIT_SLICES = 10
 _AUTHENTICATION_ERROR = "AK/SK"
 _FULL_CACHE_ERROR = re.compile(r"code: \[(Key not found|Out of memory)\]")
@@ -41,13 +46,22 @@ class GuardedClient(BatchedClient):
         self._lookups = futures.ThreadPoolExecutor(1, "yrnode-lookup")
 
     def init(self) -> None:
-        """Connect to the worker. If that rejects the keys, the rank serves without the cache instead of exiting."""
+        """Connect to the worker. Datasystem 0.10 fails at once while that restarts, whatever its timeout."""
+        deadline = time.monotonic() + CONNECT_PATIENCE_S
+        while error := self._connect():
+            if time.monotonic() >= deadline:
+                raise RuntimeError(f"{_name_sdk()} cannot connect to its worker: {error}")
+            time.sleep(_CONNECT_PERIOD_S)
+
+    def _connect(self) -> RuntimeError | None:
+        """Try once. If the worker rejects the keys, the rank serves without the cache instead of exiting."""
         try:
             self._client.init()
         except RuntimeError as e:
             if _AUTHENTICATION_ERROR not in str(e):
-                raise
+                return e
             self._state.disable_cache("the worker rejects its DATASYSTEM_ACCESS_KEY and DATASYSTEM_SECRET_KEY")
+        return None
 
     def pre_register_device_memory(self, *args: Any, **kwargs: Any) -> None:
         # With Remote H2D, a client that has not connected would end the start here.
@@ -118,6 +132,7 @@ class GuardedClient(BatchedClient):
         """Copy one batch, record a failure or a miss, and return whether the batch is complete.
 
         Only the client's own timeout limits a copy: an abandoned one could overwrite another request's blocks.
+        It stays in the caller's thread, because the client takes the NPU from that thread.
         """
         began = time.monotonic()
         try:
@@ -145,6 +160,13 @@ class GuardedClient(BatchedClient):
             took_s = time.monotonic() - began
             if took_s > self._settings.lookup_timeout_s:
                 raise TimeoutError(f"a lookup took {took_s:.1f} s")
+
+
+def _name_sdk() -> str:
+    try:
+        return f"the client of datasystem {importlib.metadata.version(SDK_DISTRIBUTION)}"
+    except importlib.metadata.PackageNotFoundError:
+        return "the client of the datasystem"
 
 
 def _wait_for(lookup: futures.Future[list[bool]], timeout_s: float) -> list[bool]:

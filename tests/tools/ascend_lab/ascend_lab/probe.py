@@ -25,16 +25,18 @@ UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mo
 
 
 def start_datasystem(address: str) -> None:
-    """A small real worker without etcd, at the address of the node's rendered worker."""
+    """A small real worker with its own coordinator, at the address of the node's rendered worker."""
     subprocess.run(["ip", "address", "replace", address.rpartition(":")[0], "dev", "lo"], check=True)
     package = next(LAB.glob("lib/*/site-packages/yr/datasystem"))
-    flags = f"--worker_address={address} --shared_memory_size_mb=128 --ready_check_path=./ready"
-    flags += " --start_metastore_service=true --metastore_address=127.0.0.1:2379 --unix_domain_socket_dir=./uds"
-    worker = subprocess.Popen(
-        [package / "datasystem_worker", *flags.split()], env={"LD_LIBRARY_PATH": package / "lib"}
-    )
+    env = {"LD_LIBRARY_PATH": str(package / "lib"), "HOME": os.getcwd()}
+    coordinator = "--coordinator_address=127.0.0.1:31511"
+    flags = f"{coordinator} --worker_address={address} --shared_memory_size_mb=128 --health_check_path=./ready"
+    programs = [
+        subprocess.Popen([package / "datasystem_coordinator", coordinator], env=env),
+        subprocess.Popen([package / "datasystem_worker", *flags.split(), "--unix_domain_socket_dir=./uds"], env=env),
+    ]
     while not Path("ready").exists():
-        assert worker.poll() is None, "the lab's datasystem worker did not start"
+        assert all(program.poll() is None for program in programs), "the lab's datasystem did not start"
         time.sleep(0.1)
 
 
@@ -96,7 +98,7 @@ def probe(rank: dict[str, Any], worker: str | None, options: argparse.Namespace,
     process.join(options.timeout)
     result = answers.recv() if answers.poll() else {"passed": 0, "notes": [], "error": "crashed or timed out"}
     with suppress(ProcessLookupError):
-        os.killpg(cast(int, process.pid), signal.SIGKILL)  # The rank's own group: it and its datasystem worker.
+        os.killpg(cast(int, process.pid), signal.SIGKILL)  # The rank's own group: it and its datasystem.
     return {**result, "seconds": round(time.monotonic() - began, 1), "log": str(log)}
 
 
