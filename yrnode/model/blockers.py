@@ -36,8 +36,9 @@ REDUCIBLE = {
     "open models": "a group has no API key although another one has, and its `unset` does not name `VLLM_API_KEY`",
     "handoff": "with `kind: relay` for prefill and decode, the installed vLLM is missing a name that the relay uses",
     "Rust frontend": "the file turns it on for prefill or decode behind a relay, which need the middleware",
-    "yr.datasystem": "the ranks' Python fails to import the SDK",
-    "vllm-ascend with datasystem": "the installed SDK is missing a method or keyword that the installed backend uses",
+    "yr.datasystem": "the ranks' Python fails to import the SDK, or has one that cannot connect to the node's worker",
+    "vllm-ascend with datasystem": "the installed SDK rejects the call that creates the backend's client, or is "
+    "missing a method or keyword that the backend uses",
     "datasystem client": "the installed SDK rejects a call of the worker's health checks",
     "datasystem flags": "the installed worker or coordinator does not run, lacks a flag or rejects a value, or "
     "`datasystem.args` has a flag that yrnode sets",

@@ -9,6 +9,10 @@ from functools import cached_property
 
 OTHER_ERROR = "other"
 """The name of a rank's own error that is not in the table."""
+TESTED_CACHE_RELEASES = (
+    "datasystem 0.10.1 or 0.8.1 with vllm-ascend 0.23 to 0.35",
+    "datasystem 0.10.1 或 0.8.1 搭配 vllm-ascend 0.23 至 0.35",
+)
 
 
 @dataclass(frozen=True)
@@ -122,6 +126,27 @@ _TABLE = (
     PORT_IN_USE,
     CACHE_COPY,
     UNEQUAL_WEIGHTS,
+    KnownError(
+        "cache-client",
+        "",
+        r"TypeError: (?:Hetero|KV)Client\b",
+        ("vllm-ascend cannot create the client of this datasystem", "vllm-ascend 无法创建当前 datasystem 的客户端"),
+        (
+            f"use {TESTED_CACHE_RELEASES[0]}; yrnode check shows the installed releases",
+            f"请使用 {TESTED_CACHE_RELEASES[1]}；yrnode check 会列出已安装的版本",
+        ),
+        prevents_start=True,
+    ),
+    KnownError(
+        "cache-connection",
+        "",
+        r"cannot connect to its worker|RuntimeError: code: \[RPC (?:unavailable|peer dead)\]",
+        ("the rank cannot connect to its cache worker", "该 rank 无法连接其缓存 worker"),
+        (
+            "check that the worker runs, and with the ranks' datasystem: 0.10 and 0.8 cannot be mixed",
+            "确认 worker 正在运行，且与 rank 使用同一版本的 datasystem：0.10 与 0.8 不能混用",
+        ),
+    ),
     KnownError(
         "memory-fault",
         "507053 507054",

@@ -195,7 +195,8 @@ def list_restart_findings(context: PreflightContext, groups: Collection[str]) ->
 
 def list_fault_checks() -> NamedChecks:
     """Return the checks that may explain a failed start. The runner itself waits for ports and directories."""
-    named = dict.fromkeys(list_checks(Stage.START, Stage.QUICK, Stage.REVISION, Stage.FULL, Stage.WATCH))
+    stages = (Stage.START, Stage.QUICK, Stage.LAUNCH, Stage.REVISION, Stage.FULL, Stage.WATCH)
+    named = dict.fromkeys(list_checks(*stages))
     return [(name, check) for name, check in named if name not in (ports.NAME, directories.NAME)]
 
 

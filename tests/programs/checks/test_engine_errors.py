@@ -274,6 +274,12 @@ def test_the_blocks_are_the_whole_output_of_one_instance(tmp_path: Path, size: i
         (f"{SHORT.format(507013)}; EL0004: No memory is left.", "npu-memory"),
         (f"{SHORT.format(507011)}; notify wait timeout", "hccl-timeout"),
         ("RuntimeError: a tensor has 507011 elements", "other"),
+        ("TypeError: HeteroClient.__init__() got an unexpected keyword argument 'req_timeout_ms'", "cache-client"),
+        ("RuntimeError: code: [RPC unavailable], msg: [[RPC_RECV_TIMEOUT] Rpc service", "cache-connection"),
+        (
+            "RuntimeError: the client of datasystem 0.10.1 cannot connect to its worker: Connection reset by peer",
+            "cache-connection",
+        ),
         ("torch.distributed.DistNetworkError: cannot listen: EADDRINUSE", "port-in-use"),
         ("RuntimeError: [gloo/device.cc:1] Unable to find address for: eth9", "network-interface"),
         (GLOO, "lost-peer"),

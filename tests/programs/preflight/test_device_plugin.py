@@ -16,8 +16,8 @@ from yrnode.programs.vllm.preflight.device_plugin import check_device_plugin
     [
         pytest.param(None, False, True, "warning", "libascendcl.so: cannot open", id="the real one without CANN"),
         pytest.param(None, False, False, "not here", "no NPU", id="the same without an NPU"),
-        ("", True, True, "good", "loads; no copy was tried"),
-        ("", False, True, "warning", "this build of the datasystem does not include it"),
+        ("HeteroClient = None", True, True, "good", "loads; no copy was tried"),
+        ("HeteroClient = None", False, True, "warning", "this build of the datasystem does not include it"),
         ("import os; os._exit(1)", True, True, "warning", "gave no result"),
         ("raise ImportError", True, True, "not here", "cannot import the SDK"),
     ],

@@ -1,14 +1,20 @@
 """Checks that ask the installed packages: the yuanrong backend, the datasystem's client and the router's imports."""
 
+import importlib.metadata
 import json
 import os
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
+from tests.programs.preflight import contexts
 from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
+from tests.support.releases import ETCD_DATASYSTEM, build_checkout
 from yrnode.programs import host_checks
 from yrnode.programs.base.preflight import query
 from yrnode.programs.base.preflight.finding import Stage
@@ -19,7 +25,9 @@ from yrnode.programs.vllm.preflight.model_description import ModelDescription
 from yrnode.programs.vllm.preflight.untested_connectors import check_connectors
 from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
+SDK = f"datasystem {importlib.metadata.version('openyuanrong-datasystem')}"
 STORE = "vllm_ascend/distributed/store"
+DSCLI = Path(sys.executable).with_name("dscli")
 CALLER = """
 def create(self, backend, config):
     options = {}
@@ -48,6 +56,7 @@ def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem="", ver
     write_files(site, files | ({f"{STORE}/backend/yuanrong_backend.py": backend} if backend else {}))
     install_distribution(site, "vllm-ascend", version)
     text = CLUSTER.replace("[python,", f"[{sys.executable},").replace("64MB", f"64MB{datasystem}")
+    text = text.replace("bin: {", f"bin: {{dscli: {DSCLI}, ")
     return create_context(directory, f"{text}env: {json.dumps({'PYTHONPATH': str(site), **env})}\n")
 
 
@@ -65,6 +74,12 @@ NEWER_BACKEND = (
         return self.client.mset_d2h_from_multi_buffers(keys, [], [], None)
 """
 )
+
+
+def test_the_plugin_bridges_the_datasystem_that_meets_in_etcd(tmp_path):
+    install_ascend(tmp_path, NEWER_BACKEND)
+    text = (tmp_path / "cluster.yaml").read_text().replace(sys.executable, str(build_checkout() / "python"))
+    assert list_problems(create_context(tmp_path, text.replace(str(DSCLI), str(build_checkout() / "dscli")))) == []
 
 
 @pytest.mark.parametrize("env", [{}, {"VLLM_PLUGINS": "ascend"}])
@@ -104,8 +119,10 @@ def test_faults_that_the_plugin_does_not_bridge(tmp_path, changes, name, severit
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
-        ("enable_remote_h2d", "gone", "uses gone, which datasystem 0.8.1 does not have: every engine fails"),
-        ("mget_h2d", "mget_new", "uses mget_new, which datasystem 0.8.1 does not have: every read"),
+        ("enable_remote_h2d", "gone", f"vllm-ascend 1.2 cannot create the client of {SDK}: every engine fails"),
+        ("1, enable", f"{'1, ' * 20}enable", "positional arguments but 22 were given"),
+        ("1, enable", "1, 9000, connect_timeout_ms=1, enable", "multiple values for argument 'connect_timeout_ms'"),
+        ("mget_h2d", "mget_new", f"uses mget_new, which {SDK} does not have: every read"),
         ("import HeteroClient", "import HeteroClient, Gone", "cannot import name 'Gone'"),
     ],
 )
@@ -113,6 +130,66 @@ def test_the_real_sdk_lacks_what_the_backend_uses(tmp_path, old, new, words):
     (problem,) = list_problems(install_ascend(tmp_path, BACKEND.replace(old, new), caller=""))
     assert problem.severity == "blocker"
     assert words in problem.message
+
+
+def copy_sdk(site, version, old="", new=""):
+    """Install the real SDK under another version, with this change in the source of its two clients."""
+    real = Path(find_spec("yr.datasystem").origin).parent
+    shutil.copytree(real.parent, site / "yr", copy_function=os.symlink, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("__init__.py", "hetero_client.py", "kv_client.py"):
+        (site / "yr/datasystem" / name).unlink()
+        (site / "yr/datasystem" / name).write_text((real / name).read_text().replace(old, new, 1))
+    install_distribution(site, "openyuanrong-datasystem", version)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("", "", ""),
+        ("        req_timeout_ms=0,\n", "", "unexpected keyword argument 'req_timeout_ms'"),
+        ("        *,\n", "        *, region,\n", "missing 1 required keyword-only argument: 'region'"),
+    ],
+)
+def test_a_later_sdk_is_blocked_only_if_it_rejects_the_call_of_the_backend(tmp_path, old, new, error):
+    context = install_ascend(tmp_path, BACKEND.replace("1, enable", "1, req_timeout_ms=self.timeout, enable"))
+    copy_sdk(tmp_path / "it's a $site", "7.0", old, new)
+    other_release, *blockers = list_problems(context)
+    assert other_release.severity == "warning"
+    assert f"the ranks have datasystem 7.0, and {DSCLI} has {SDK}" in other_release.message
+    assert [
+        error in each.message and "1.2 cannot create the client of datasystem 7.0" in each.message
+        for each in blockers
+    ] == [True] * bool(error)
+    assert all(each.severity == "blocker" and "0.10.1" in each.advice for each in blockers)
+
+
+def test_the_fake_vllm_needs_its_client_too(tmp_path):
+    copy_sdk(tmp_path / "site", "7.0", "        req_timeout_ms=0,\n", "")
+    context = create_fake_context(tmp_path, sys.executable, DSCLI, f"env: {{PYTHONPATH: {tmp_path}/site}}")
+    assert "the fake vLLM cannot create the client of datasystem 7.0" in list_problems(context)[-1].message
+
+
+def create_fake_context(directory, python, dscli, further=""):
+    programs = f"vllm: [{python}, -m, yrnode.fake_vllm], dscli: {dscli}"
+    return create_context(directory, CLUSTER.replace("vllm: [python, -m, x]", programs) + further)
+
+
+@pytest.mark.parametrize("is_worker_older", [False, True])
+def test_releases_that_cannot_connect_are_blocked_and_explain_a_failed_start(tmp_path, monkeypatch, is_worker_older):
+    monkeypatch.setattr(host_checks, "run_start_checks", lambda _: [])
+    monkeypatch.setattr(host_checks, "FULL_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(contexts, "FULL_TIMEOUT_S", 60.0)
+    releases = [(build_checkout(), f"datasystem {ETCD_DATASYSTEM}"), (DSCLI.parent, SDK)]
+    (workers, of_workers), (ranks, of_ranks) = releases if is_worker_older else reversed(releases)
+    equal = create_fake_context(tmp_path, workers / "python", workers / "dscli")
+    assert [each for each in list_problems(equal) if each.severity != "not here"] == []
+    mixed = create_fake_context(tmp_path, ranks / "python", workers / "dscli")
+    blocker = list_problems(mixed)[-1]
+    assert blocker.severity == "blocker"
+    assert f"the ranks have {of_ranks}, and {workers}/dscli has {of_workers}" in blocker.message
+    assert f"openyuanrong-datasystem=={of_workers.split()[1]}" in blocker.advice
+    assert blocker.message in host_checks.find_revision_problem(mixed, equal, ())
+    assert blocker.line in contexts.list_start_faults(mixed)
 
 
 def test_a_method_for_remote_h2d_matters_only_with_it(tmp_path):

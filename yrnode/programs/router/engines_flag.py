@@ -10,15 +10,15 @@ from itertools import pairwise
 from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.preflight import query_library
 from yrnode.programs.base.preflight.query import NoResult, Query, run_as_component, run_query
 from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.router.vllm_router import ENGINES_FLAG
-from yrnode.programs.vllm import preflight
 
 UNUSABLE_SINCE = "0.2.0"
 _FLAG = f"--{ENGINES_FLAG}"
-_QUERY = Query(Path(preflight.__path__[0], "packages_query.py"), "get_package_version")
+_QUERY = Query(Path(query_library.__file__), "get_package_version")
 
 
 def must_leave_out(spec: ComponentSpec) -> bool | None:

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from yrnode.model.redaction import shorten_text
@@ -20,13 +21,13 @@ from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.process.python_command import build_script_command
 from yrnode.process.spawn import spawn_process
+from yrnode.programs.base.preflight import query_library
 from yrnode.programs.base.preflight.accounts import DEVICES
 from yrnode.programs.base.preflight.command import MAX_OUTPUT_BYTES, close_pipes, kill_command
 from yrnode.programs.base.spec.python_programs import locate_word
 
 SANDBOX = Path(__file__).with_name("sandbox.py")
 MAIN = Path(__file__).with_name("query_main.py")
-LIBRARY = Path(__file__).with_name("query_library.py")
 MAX_ERROR_LENGTH = 200
 TIMEOUT_S = 18.0
 
@@ -39,7 +40,8 @@ class NoResult(Exception):
 class Query:
     """A function that runs in a component's Python.
 
-    `must_avoid_npus`: it runs only if it can be kept from opening an NPU.
+    `must_avoid_npus`: it runs only if it can be kept from opening an NPU. `modules`: those of yrnode that it
+    imports besides `query_library`, each after those that it needs.
     """
 
     file: Path
@@ -47,6 +49,7 @@ class Query:
     timeout_s: float = TIMEOUT_S
     low_priority: bool = False
     must_avoid_npus: bool = False
+    modules: tuple[ModuleType, ...] = ()
 
 
 def run_query(query: Query, python: Sequence[str], spec: ComponentSpec, **arguments: object) -> Any:
@@ -54,7 +57,7 @@ def run_query(query: Query, python: Sequence[str], spec: ComponentSpec, **argume
     # Passed as text: the component's user may be unable to read yrnode's files.
     argv = [*python, "-B", "-c", MAIN.read_text()]
     request = {
-        "library": LIBRARY.read_text(),
+        "modules": {each.__name__: Path(str(each.__file__)).read_text() for each in (query_library, *query.modules)},
         "source": query.file.read_text(),
         "function": query.function,
         "arguments": arguments,

@@ -1,4 +1,4 @@
-"""Functions for queries (see `query.py`). It is the only module of yrnode that they can import, and imports none."""
+"""Functions for queries (see `query.py`). Each of them can import this module, which imports none of yrnode."""
 
 from __future__ import annotations
 
@@ -14,6 +14,13 @@ def find_package(name: str) -> Path | None:
     spec = importlib.util.find_spec(name)
     directories = (spec.submodule_search_locations or ()) if spec else ()
     return next((Path(directory).absolute() for directory in directories), None)
+
+
+def get_package_version(name: str) -> str | None:
+    try:
+        return importlib.metadata.version(name)
+    except importlib.metadata.PackageNotFoundError:
+        return None
 
 
 def list_required_imports(statements: Iterable[ast.stmt]) -> Iterator[ast.stmt]:

@@ -1,7 +1,7 @@
 """Calls one function of a query. The Python of a component runs this program, so it must not import yrnode.
 
-The input is JSON: `{"library": TEXT OF query_library.py, "source": TEXT OF THE QUERY, "function": NAME, "arguments":
-{…}}`. The last line of the output is the function's result as JSON.
+The input is JSON: `{"modules": {NAME: TEXT}, "source": TEXT OF THE QUERY, "function": NAME, "arguments": {…}}`.
+The last line of the output is the function's result as JSON.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import traceback
 from types import ModuleType
 from typing import Any
 
-LIBRARY = "yrnode.programs.base.preflight.query_library"
 WRITTEN_DIRECTORIES = (
     "HOME", "TMPDIR", "XDG_CACHE_HOME", "VLLM_CACHE_ROOT", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
     "ASCEND_PROCESS_LOG_PATH", "ASCEND_WORK_PATH", "ASCEND_CACHE_PATH", "PROMETHEUS_MULTIPROC_DIR",
@@ -64,9 +63,10 @@ def main() -> None:
         # Libraries log to standard output.
         os.dup2(2, 1)
         query: dict[str, Any] = {"__name__": "query"}
-        library = sys.modules[LIBRARY] = ModuleType(LIBRARY)
         try:
-            exec(request["library"], vars(library))  # noqa: S102  yrnode's own file
+            for name, source in request["modules"].items():
+                module = sys.modules[name] = ModuleType(name)
+                exec(source, vars(module))  # noqa: S102  yrnode's own file
             exec(request["source"], query)  # noqa: S102  yrnode's own file
             output.write(f"\n{json.dumps(query[request['function']](**request['arguments']))}\n")
         except Exception:

@@ -27,6 +27,26 @@ class MissingFeature:
     user: str
 
 
+@dataclass(frozen=True)
+class ClientCall:
+    """How a client of the SDK is created. `positional`: the number of arguments without a keyword."""
+
+    class_name: str
+    positional: int
+    keywords: tuple[str, ...]
+
+
+def list_client_calls(backend_source: str) -> list[ClientCall]:
+    """List the calls with which the backend creates its client, unless a `*` hides the number of arguments."""
+    return [
+        ClientCall(CLIENT_CLASS, len(call.args), tuple(_list_keywords(call, method)))
+        for method in _list_backend_methods(backend_source)
+        for call in ast.walk(method)
+        if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] == CLIENT_CLASS
+        if not any(isinstance(argument, ast.Starred) for argument in call.args)
+    ]
+
+
 def list_rejected_keywords(caller_source: str, backend_source: str) -> list[str]:
     """Return the keywords that the caller always passes to the backend's constructor, and that this does not take."""
     constructor = next((m for m in _list_backend_methods(backend_source) if m.name == "__init__"), None)
@@ -44,7 +64,7 @@ def list_rejected_keywords(caller_source: str, backend_source: str) -> list[str]
 
 
 def list_missing_features(backend_source: str, client: Mapping[str, Sequence[str] | None]) -> list[MissingFeature]:
-    """List the features that the backend uses and the SDK lacks.
+    """List the methods of the client that the backend calls and the SDK lacks, and their missing keywords.
 
     `client`: by method of the SDK's client, the names of its parameters, or None if it may take any.
     """
@@ -55,9 +75,7 @@ def list_missing_features(backend_source: str, client: Mapping[str, Sequence[str
     for method in methods:
         for call in (node for node in ast.walk(method) if isinstance(node, ast.Call)):
             owner, _, name = ast.unparse(call.func).rpartition(".")
-            if name == CLIENT_CLASS:
-                name = "__init__"
-            elif owner not in clients:
+            if owner not in clients:
                 continue
             if name not in client:
                 missing.append(MissingFeature(name, method.name))

@@ -14,6 +14,7 @@ from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers
 from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.preflight import query_library
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.spec.config_file import find_file_args
@@ -21,7 +22,7 @@ from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
 ASCEND = "vllm-ascend"
-_RELEASE_QUERY = Query(Path(__file__).with_name("packages_query.py"), "get_package_version")
+_RELEASE_QUERY = Query(Path(query_library.__file__), "get_package_version")
 
 
 @dataclass(frozen=True)
