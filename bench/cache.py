@@ -88,8 +88,8 @@ def break_worker(cluster: BlockCluster, number: signal.Signals, *, in_copy: bool
             faults.enter_context(cluster.fault("copy-in", "sleep 0.5"))
             faults.enter_context(cluster.fault("copy-out", "sleep 0.5"))
             time.sleep(1)
-        pid = cluster.signal_worker("n0", number)
-    cluster.wait_for_new_worker("n0", pid)
+        pid = cluster.signal_process("n0", number)
+    cluster.wait_for_replacement("n0", pid)
 
 
 def lose_machine(cluster: BlockCluster) -> None:

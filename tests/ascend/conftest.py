@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.ascend import create_lab
 from tests.support.ascend_releases import RELEASES
+from tests.support.releases import ETCD_DATASYSTEM, locate_datasystem
 
 
 def pytest_generate_tests(metafunc):
@@ -46,3 +47,9 @@ def pytest_collection_modifyitems(items):
 def lab(request, tmp_path_factory):
     """The release as it was published. Tests share it, so they must not change it."""
     return create_lab(request.param, tmp_path_factory.mktemp("lab"))
+
+
+@pytest.fixture(scope="session")
+def etcd_lab(lab, tmp_path_factory):
+    """The same release with the datasystem whose workers meet in etcd, which earlier releases of yrnode need."""
+    return create_lab(lab.release, tmp_path_factory.mktemp("etcd-lab"), locate_datasystem(ETCD_DATASYSTEM))

@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import operator
 import os
 import random
 import signal
@@ -11,6 +12,7 @@ from tests.support.block_cluster import RELAY, REPLICAS, RIGHT, TWO_WORKERS, WRO
 
 DURATION_S = float(os.environ.get("YRNODE_TEST_FAULTS_S", "0"))
 SEED = int(os.environ.get("YRNODE_TEST_FAULTS_SEED", "1"))
+COORDINATOR = "coordinator"
 CHANGES = TWO_WORKERS | {"datasystem.breaker.batch_size": "4MB"}
 SMALL_CACHES = {f"groups.{group}.args.num-gpu-blocks-override": 73 for group in "ab"}
 """One of the blocks is reserved."""
@@ -55,12 +57,20 @@ def evict_during_loads(cluster, _source):
 
 def kill_worker(cluster, source):
     node = source.choice(["n0", "n1"])
-    cluster.wait_for_new_worker(node, cluster.signal_worker(node, signal.SIGKILL))
+    cluster.wait_for_replacement(node, cluster.signal_process(node, signal.SIGKILL))
 
 
 def freeze_worker(cluster, source):
     node = source.choice(["n0", "n1"])
-    cluster.wait_for_new_worker(node, cluster.signal_worker(node, signal.SIGSTOP))
+    cluster.wait_for_replacement(node, cluster.signal_process(node, signal.SIGSTOP))
+
+
+def kill_coordinator(cluster, _source):
+    cluster.wait_for_replacement("n0", cluster.signal_process("n0", signal.SIGKILL, COORDINATOR), COORDINATOR)
+
+
+def freeze_coordinator(cluster, _source):
+    cluster.wait_for_replacement("n0", cluster.signal_process("n0", signal.SIGSTOP, COORDINATOR), COORDINATOR)
 
 
 def cancel_loads(cluster, source):
@@ -101,21 +111,33 @@ def in_each_replica(fault):
 
 
 COPY_FAULTS = [fail_loads, fail_loads, fail_saves, delay_copies, copy_after_failing, evict_during_loads]
-WORKER_FAULTS = [kill_worker, freeze_worker]
+PROCESS_FAULTS = [kill_worker, freeze_worker, kill_coordinator, freeze_coordinator]
 
 
 def plan_faults(source, end, further):
     """Yield each fault once, and then further ones until the monotonic time `end`."""
-    faults = [*COPY_FAULTS, *WORKER_FAULTS, *further]
+    faults = [*COPY_FAULTS, *PROCESS_FAULTS, *further]
     yield from source.sample(faults, len(faults))
     while time.monotonic() < end:
         yield source.choice(COPY_FAULTS + faults)
 
 
-def run_faults(cluster, duration_s=DURATION_S, first=(), further=()):
+def wait_for_hits(cluster):
+    """Wait until the clients' requests have made each replica load and save blocks again."""
+
+    def count_copies():
+        return [cluster.read_report(node).calls[kind].succeeded for node in REPLICAS for kind in ("load", "save")]
+
+    before, began = count_copies(), time.monotonic()
+    cluster.nodes.wait("loads and saves", lambda: all(map(operator.gt, count_copies(), before)), 120)
+    print(f"hits have returned after {time.monotonic() - began:.1f} s")
+
+
+def run_faults(cluster, duration_s=DURATION_S, first=(), further=(), is_guarded=True):
     """Return the bad responses. The run ends early at a wrong one, or when a rank has restarted.
 
-    `first`: faults before the seeded ones. `further`: more kinds of seeded faults.
+    `first`: faults before the seeded ones. `further`: more kinds of seeded faults. `is_guarded`: the ranks have
+    the cache plug-in's guard, so hits must return after each fault.
     """
     ranks = cluster.nodes.pids("rank")
     cluster.wait_until_shared()
@@ -134,5 +156,7 @@ def run_faults(cluster, duration_s=DURATION_S, first=(), further=()):
             print(time.strftime("%T"), count_results(responses), fault.__name__)
             if nodes := fault(cluster, source):
                 print("it has occurred on", *sorted(nodes))
+            if is_guarded:
+                wait_for_hits(cluster)
     print(f"responses: {count_results(responses)}; of clients that cancel: {count_results(impatient)}")
     return [each for each in responses if each.result != RIGHT] + [each for each in impatient if each.result == WRONG]

@@ -44,7 +44,7 @@ def test_on_a_patched_early_release_a_full_cache_and_a_killed_worker_give_no_wro
         with cluster.under_load(documents, tokens=4) as responses:
             with cluster.fault("copy-in", "sleep 1"):
                 cluster.evict_blocks()
-            cluster.wait_for_new_worker("n0", cluster.signal_worker("n0", signal.SIGKILL))
+            cluster.wait_for_replacement("n0", cluster.signal_process("n0", signal.SIGKILL))
         assert count_results(responses) == {RIGHT: len(responses)}
         cluster.wait_until_shared()
         assert cluster.nodes.pids("rank") == ranks

@@ -17,4 +17,4 @@ pytestmark = [
 
 def test_seeded_faults_give_wrong_responses_without_the_guard(lab):
     with block_cluster(lab, CHANGES | UNGUARDED | {"datasystem.shared_memory": "512MB"}) as cluster:
-        assert WRONG in count_results(run_faults(cluster, max(DURATION_S, 180)))
+        assert WRONG in count_results(run_faults(cluster, max(DURATION_S, 180), is_guarded=False))

@@ -122,8 +122,11 @@ def find_installation(release):
     return installation
 
 
-def create_lab(release, directory: Path) -> AscendLab:
-    """Create a lab in an empty directory, in about a second. It runs the lab's source of this checkout."""
+def create_lab(release, directory: Path, datasystem: Path | None = None) -> AscendLab:
+    """Create a lab in an empty directory, in about a second. It runs the lab's source of this checkout.
+
+    `datasystem`: an environment whose release of the datasystem replaces that of the lab.
+    """
     installation = find_installation(release)
     packages = next(installation.glob("lib/*/site-packages"))
     own_packages = directory / packages.relative_to(installation)
@@ -134,6 +137,8 @@ def create_lab(release, directory: Path) -> AscendLab:
         elif package.name != SOURCE.name:
             (own_packages / package.name).symlink_to(package)
     (own_packages / SOURCE.name).symlink_to(SOURCE)
+    if datasystem:
+        _replace_datasystem(own_packages, datasystem / packages.relative_to(installation))
     (directory / "bin").mkdir()
     for program in (installation / "bin").iterdir():
         _copy_program(program, directory / "bin" / program.name)
@@ -146,6 +151,13 @@ def create_lab(release, directory: Path) -> AscendLab:
     build = [SOURCE.parent / "device/build.sh", own_packages, directory / "device"]
     subprocess.run(build, check=True, timeout=scale(120))
     return lab
+
+
+def _replace_datasystem(own_packages, packages):
+    for pattern in ("yr", "openyuanrong_datasystem-*"):
+        (old,), (new,) = own_packages.glob(pattern), packages.glob(pattern)
+        old.unlink()
+        (own_packages / new.name).symlink_to(new.resolve())
 
 
 def _copy_source_or_link(source, target):

@@ -180,13 +180,13 @@ class BlockCluster:
         env = {"DATASYSTEM_CLIENT_LOG_DIR": str(self.nodes.dir), **read_key_variables(self.nodes["n1"].home)}
         subprocess.run([*words, netns.address(0), netns.address(1)], env=env, check=True, timeout=scale(120))
 
-    def signal_worker(self, node, number, name="worker"):
-        """Return its pid. `name`: another component of the cache instead."""
+    def signal_process(self, node, number, name="worker"):
+        """Signal the process of a component of the cache, and return its pid."""
         pid = self.nodes[node].component(name)["pid"]
         os.kill(pid, number)
         return pid
 
-    def wait_for_new_worker(self, node, old_pid, name="worker"):
+    def wait_for_replacement(self, node, old_pid, name="worker"):
         def is_replaced():
             component = self.nodes[node].component(name)
             return component.get("pid") != old_pid and component.get("state") == "ready"
