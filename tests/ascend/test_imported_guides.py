@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.timeout(2400),
 ]
 SCRIPTS = ROOT / "tests/importer/scripts"
-NO_DEVICE = "No device manager available"
+NO_DEVICE = "No NPU or GPU backend is available"
 """Without an NPU, the store can copy no block, and yrnode rightly reports that."""
 
 # Each pattern with its replacement.

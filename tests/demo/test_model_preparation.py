@@ -1,5 +1,6 @@
 """What `yrnode demo --hub-model` checks and writes before anything starts, with stand-ins for vLLM and the hub."""
 
+import importlib.metadata
 import json
 import os
 import shutil
@@ -161,12 +162,15 @@ def test_weights_in_float32_need_only_their_own_size(machine):
     assert machine.weights.exists()
 
 
-@pytest.mark.parametrize("has_sdk", [True, False])
-def test_a_vllm_with_another_python_needs_its_own_client_of_the_datasystem(machine, monkeypatch, has_sdk):
+OWN_SDK = next((each.version for each in importlib.metadata.distributions(name="openyuanrong-datasystem")), "1")
+
+
+@pytest.mark.parametrize("sdk", ["", "0.0.1", OWN_SDK])
+def test_a_vllm_with_another_python_needs_its_own_client_of_the_datasystem(machine, monkeypatch, sdk):
     found = find_cpu_vllm()
-    other = CpuVllm(found.program, found.python, "0.33.0+cpu", "3.99", has_sdk)
+    other = CpuVllm(found.program, found.python, "0.33.0+cpu", "3.99", sdk)
     monkeypatch.setattr(cpu_replicas, "find_cpu_vllm", lambda: other)
-    if has_sdk:
+    if sdk == OWN_SDK:
         stack = create_model_stack("owner/model")
         assert os.listdir(stack.dir / "python") == ["yrnode_cpu_store.py"]
         assert "0.33.0+cpu is not tested" in stack.notes[0]

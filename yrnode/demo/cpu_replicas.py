@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import importlib.util
 import os
 import shutil
@@ -123,10 +124,15 @@ def _find_sdk(vllm: CpuVllm) -> Path | None:
     own_version = f"{sys.version_info.major}.{sys.version_info.minor}"
     if spec and spec.submodule_search_locations and vllm.python_version == own_version:
         return Path(next(iter(spec.submodule_search_locations)))
-    if vllm.has_sdk:
+    own_sdk = next((each.version for each in importlib.metadata.distributions(name=DATASYSTEM)), vllm.sdk_version)
+    # The worker is that of yrnode's environment, and a client of another release may only time out.
+    if vllm.sdk_version and vllm.sdk_version == own_sdk:
         return None
     command = format_installation(DATASYSTEM, vllm.python)
-    problem = f"{vllm.program} has Python {vllm.python_version}, and no client of the datasystem"
+    client = (
+        f"datasystem {vllm.sdk_version} instead of {own_sdk}" if vllm.sdk_version else "no client of the datasystem"
+    )
+    problem = f"{vllm.program} has Python {vllm.python_version}, and {client}"
     raise UsageError(f"demo: {problem}; install vLLM with Python {own_version}, or run: {command}")
 
 

@@ -36,13 +36,13 @@ class NoCpuBuild(UsageError):
 
 @dataclass(frozen=True)
 class CpuVllm:
-    """An installed vLLM. `has_sdk` is whether its Python has the client of the datasystem."""
+    """An installed vLLM. `sdk_version`: of the datasystem in its Python, or empty without one."""
 
     program: str
     python: str
     version: str
     python_version: str
-    has_sdk: bool
+    sdk_version: str
 
 
 def find_cpu_vllm(path: str | None = None) -> CpuVllm:
