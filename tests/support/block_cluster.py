@@ -44,17 +44,23 @@ import contextlib, sys, time, uuid
 from concurrent.futures import ThreadPoolExecutor
 from yr.datasystem import KVClient, WriteMode
 
-# The size of a stored block. Smaller objects leave gaps, for which the worker rejects blocks instead of evicting.
-block = bytes(640 * 1024 + 64)
+# The worker allocates up to three stored blocks at once. Smaller objects leave gaps that these do not fit into.
+blocks = bytes(3 * 640 * 1024 + 64)
 
 def fill(host):
     client = KVClient(host, int(sys.argv[1]), req_timeout_ms=1000)
     client.init()
+    keys = []
     end = time.monotonic() + 8
     while time.monotonic() < end:
+        keys.append(uuid.uuid4().hex)
         # The worker rejects a write for which it cannot evict enough in time.
         with contextlib.suppress(RuntimeError):
-            client.set(uuid.uuid4().hex, block, WriteMode.NONE_L2_CACHE_EVICT)
+            client.set(keys[-1], blocks, WriteMode.NONE_L2_CACHE_EVICT)
+    # A full worker also evicts new blocks, so the fault would last.
+    for start in range(0, len(keys), 200):
+        with contextlib.suppress(RuntimeError):
+            client.delete(keys[start : start + 200])
 
 list(ThreadPoolExecutor().map(fill, sys.argv[2:]))
 """
@@ -127,8 +133,11 @@ class BlockCluster:
         return parse_slots(self._find_progress_file(node).read_bytes(), ProgressSlot)
 
     def _find_progress_file(self, node):
-        (path,) = (self.nodes.dir / node / "run").rglob(f"{PROGRESS_PREFIX}*")
+        (path,) = self._list_progress_files(node)
         return path
+
+    def _list_progress_files(self, node):
+        return list((self.nodes.dir / node / "run").rglob(f"{PROGRESS_PREFIX}*"))
 
     def is_loading(self, node):
         return any(slot.load_began_at for slot in self.read_progress(node))
@@ -157,10 +166,25 @@ class BlockCluster:
         self.nodes.wait("free blocks", lambda: not any(self.read_counter(at, "kv_cache_usage_perc") for at in (A, B)))
 
     def wait_until_shared(self):
-        def is_shared():
-            return all(self.count_hits(reader, self.store(writer) + "y") for writer, reader in ((A, B), (B, A)))
+        self.nodes.wait("shared blocks", lambda: self._hits(A, "n1") and self._hits(B, "n0"), 120)
 
-        self.nodes.wait("shared blocks", is_shared, 120)
+    def _hits(self, writer, node):
+        """Return whether this node's replica loads new blocks of the writer.
+
+        Its request may fail only for a block that a full cache has evicted after the lookup.
+        """
+        reader = REPLICAS[node]
+        prompt = self.store(writer) + "y"
+        hits, misses = self.read_counter(reader), self._count_missed_loads(node)
+        response = self.complete(reader, prompt)
+        if response.result == FAILED and self._count_missed_loads(node) > misses:
+            return False
+        assert response.result == RIGHT, response
+        return self.read_counter(reader) > hits
+
+    def _count_missed_loads(self, node):
+        reports = (read_state_files(path.parent) for path in self._list_progress_files(node))
+        return sum(report.calls["load"].missed for report in reports if report)
 
     @contextlib.contextmanager
     def fault(self, name, content=""):
