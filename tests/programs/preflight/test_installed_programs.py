@@ -139,7 +139,8 @@ def copy_sdk(site, version, old="", new=""):
     for name in ("__init__.py", "hetero_client.py", "kv_client.py"):
         (site / "yr/datasystem" / name).unlink()
         (site / "yr/datasystem" / name).write_text((real / name).read_text().replace(old, new, 1))
-    install_distribution(site, "openyuanrong-datasystem", version)
+    (site / "yr/datasystem/VERSION").unlink()
+    (site / "yr/datasystem/VERSION").write_text(version)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import importlib.metadata
 import inspect
 import json
 import sys
@@ -67,9 +66,10 @@ def describe_sdk(calls: list[ClientCall]) -> dict[str, Any]:
 
 
 def read_sdk_version(package: Path) -> str:
-    """Return the version of this package. Behind PYTHONPATH or a link, the first one that Python finds may differ."""
-    beside = importlib.metadata.distributions(name=SDK_DISTRIBUTION, path=[str(package.parent.parent)])
-    return next((each.version for each in beside), None) or get_package_version(SDK_DISTRIBUTION) or ""
+    """Return the package's own version. Behind PYTHONPATH or a link, pip's record may belong to another one."""
+    with contextlib.suppress(OSError):
+        return (package / "VERSION").read_text("utf-8").strip()
+    return get_package_version(SDK_DISTRIBUTION) or ""
 
 
 def list_worker_flags(package: Path) -> list[str]:
