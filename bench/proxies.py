@@ -157,8 +157,9 @@ def build_state(rank_url: str, log_dir: Path) -> dict[str, object]:
     """Return what the daemon sends with `router.kind: relay`, an API key and a gateway on this host."""
     keys = {"models": ["demo"], "keys": [KEY], "next_keys": [KEY], "generation": "1"}
     access = {"is_guarded": True, "groups": {"serve": keys}, "has_outdated_router": False, "health_path": "/health"}
+    # The relays of the baselines need `node_addresses`.
     access |= {"further_paths": [], "node_secrets": [], "node_addresses": [], "gateways": ["127.0.0.1"]}
-    access |= {"prefill_groups": {}, "test_sources": []}
+    access |= {"prefill_groups": {}, "test_sources": [], "shares_cache": False}
     backend = {"url": rank_url, "group": "serve", "rank": "rank/serve/0", "capacity": 1024, "max_load": 1280}
     state = create_state(groups=["serve"], is_complete=True)
     state |= {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [backend], "access": access}

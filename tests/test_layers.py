@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1] / "yrnode"
 # From top to bottom. Packages of one layer must not import each other. A named folder is a package of its own.
 LEVELS = (
-    {"__main__", "extras", "features"},
+    {"__main__", "features"},
     {"cli"},
     {"deploy"},
     {"demo", "collect", "importer", "node.container"},

@@ -38,7 +38,7 @@ PROVEN = Cause(Reason.READY, "passed health")
 OK = CheckHistory(replace(ok("200"), duration_s=0.25), last_run_at=990.0, consecutive_successes=3, passed=True)
 BAD = CheckHistory(fail("HTTP 503"), last_run_at=999.0, consecutive_failures=3, failing=True, passed=True)
 R0 = "rank/serve/0"
-NOT_DRAINED = {"drained_groups": [], "drain_s": 0.0, "unfinished_requests": None}
+NOT_DRAINED = {"check_notes": [], "successors": [], "drained_groups": [], "drain_s": 0.0, "unfinished_requests": None}
 """The keys that the answer to a verb adds to its impact."""
 TEXT = b"{cluster: lab, nodes: {n0: {address: 127.0.0.1}}, groups: {serve: {ranks: {n0: 1}, model: demo}}}"
 CLUSTER = parse_cluster_file(TEXT, "c.yaml", Path("/")).cluster

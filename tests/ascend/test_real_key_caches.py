@@ -10,14 +10,12 @@ from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import READY_S, build_group
 from tests.support.block_cluster import BLOCK_TOKENS, create_text
 from tests.support.relay import open_client
-from tests.support.relayed_node import RelayedNode, relayed
-from tests.support.releases import VERSION_0_6_0
-from tests.support.revisions import apply_changes, run_command
+from tests.support.relayed_node import relayed
+from tests.support.revisions import apply_changes
 from tests.support.stage_faults import CHECKS
-from tests.support.streams import MESSAGES, RESPONSES, TEXT
+from tests.support.streams import RESPONSES, TEXT
 from tests.support.text_client import APIS, TextClient, build_body
 from tests.support.waiting import scale, until
-from tests.upgrade.upgraded_node import UpgradedNode
 from yrnode.node.ranks import key_caches
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
@@ -99,49 +97,17 @@ async def assert_that_a_stored_response_is_private(writer, readers):
 @pytest.mark.long
 @pytest.mark.heavy
 @pytest.mark.releases("0.23.0.post1")
-@pytest.mark.parametrize("order", [("prefill", "decode"), ("decode", "prefill")], ids="-".join)
-async def test_both_stages_and_the_external_cache_separate_keys_through_an_upgrade(lab, tmp_path, order):
-    """Prefill has another key than the clients. Delete in 0.8.0: the steps with ranks of 0.6.0."""
+async def test_both_stages_and_the_external_cache_separate_keys(lab, tmp_path):
+    """Prefill has another key than the clients."""
     keys = {"prefill": {"api-key": PREFILL_KEY}, "decode": {"api-key": KEYS}}
     env = {"VLLM_SERVER_DEV_MODE": "1"}
-    with running_stages(lab, tmp_path, has_store=True, env=env, kind=OldNode, **keys) as node:
-        node.upgrade()
-        node.wait("the problems", lambda: list_sharing(node) == {"router", *map(name_rank, order)})
-        assert "no change" in run_command(node, "apply", "--rollout")
-        restart(node, "router", "router")
+    with running_stages(lab, tmp_path, has_store=True, env=env, **keys) as node:
         async with open_client() as http:
-            for at, group in enumerate(order, start=1):
-                restart(node, group, name_rank(group))
-                await assert_that_stages_separate(node, http, old=order[at:])
-                node.wait("the problems", lambda old=order[at:]: list_sharing(node) == set(map(name_rank, old)))
+            await assert_that_stages_separate(node, http)
 
 
-class OldNode(UpgradedNode, RelayedNode):
-    url = RelayedNode.url
-
-    def __init__(self, *arguments):
-        super().__init__(VERSION_0_6_0, *arguments)
-
-
-def name_rank(group):
-    return f"rank/{group}/0"
-
-
-def list_sharing(node):
-    return {each["component"] for each in node.status()["problems"] if each["kind"] == "shared-cache"}
-
-
-def restart(node, target, name):
-    before = node.pids()[name]
-    run_command(node, "restart", target, timeout=READY_S)
-    node.wait(
-        "its start", lambda: node.pids().get(name) != before and node.component(name)["state"] == "ready", READY_S
-    )
-    node.wait_for_state()
-
-
-async def assert_that_stages_separate(node, http, old):
-    """`old`: the stages of 0.6.0, which get no salt for the Messages API. A wrong block makes the response "X"."""
+async def assert_that_stages_separate(node, http):
+    """A wrong block makes the response "X"."""
     prefill = connect(http, node.get_rank_url("prefill"), PREFILL_KEY)
     decode = connect(http, node.get_rank_url("decode"), FIRST)
     counters = {"prefill": (prefill, LOCAL), "decode": (decode, LOCAL), "store": (prefill, EXTERNAL)}
@@ -164,8 +130,7 @@ async def assert_that_stages_separate(node, http, old):
 
     for path in APIS:
         body = build_body(path, create_text(3.5), 4)
-        sharing = set(old if path == MESSAGES else ())
         assert await list_hits(FIRST, path, body) == set(), path
         assert await list_hits(FIRST, path, body) == {"prefill", "decode"}, path
         await until(partial(hits_in_store, FIRST, path, body))
-        assert await list_hits(SECOND, path, body) == sharing, path
+        assert await list_hits(SECOND, path, body) == set(), path

@@ -70,7 +70,7 @@ SCENARIOS = {
     ),
     "guides/upgrading.md": (
         "upgrade/test_upgrade_one_node.py::test_a_stack_with_relay_key_and_cache_keeps_its_processes_and_its_cache",
-        "upgrade/test_bare_router.py::test_vllm_router_runs_on_until_the_named_command_brings_the_relay",
+        "upgrade/test_missed_steps.py::test_only_the_router_restarts[no relay]",
     ),
     "guides/usage.md": (f"ascend/test_real_token_counts.py::test_the_sums_equal_the_usage_on_all_apis[{NEWEST}]",),
     "reference/failures.md": (

@@ -143,13 +143,6 @@ async def test_a_period_means_the_same_on_a_node_in_another_zone(lab, monkeypatc
     assert (code, out) == (0, "2025-03-01T06:01:00Z x\n" * 30 + "2025-03-01T06:02:00Z x\n" * 30)
 
 
-async def test_a_node_without_periods_sends_no_other_lines(lab, monkeypatch):
-    stream = PeerClient.stream
-    monkeypatch.setattr(PeerClient, "stream", lambda self, node, _, **query: stream(self, node, "/missing", **query))
-    expected = "node n1: its yrnode is too old for --since and --until; use -n, or upgrade it\n"
-    assert await run_command("logs", RANK, "--since", "1h", *lab.on_n0) == (1, "", expected)
-
-
 async def test_node_selects_a_node_on_another_host(lab, monkeypatch):
     monkeypatch.setenv("YRNODE_NODE", "n0")
     monkeypatch.setattr(running_config, "find_interface", lambda _: None)

@@ -295,10 +295,3 @@ async def test_a_removed_log_of_another_node_gets_a_warning(relays):
     assert (code, err.count("\n")) == (0, 1)
     assert err.startswith("warning: the access log of n1 does not cover ")
     assert (await relays.search("--since", "5m"))[2] == ""
-
-
-async def test_a_node_that_sums_no_tokens_is_named(relays, monkeypatch):
-    monkeypatch.setattr(command.PeerClient, "stream", lambda *_, **__: [{"count": 1}])
-    assert "its yrnode is too old to sum tokens" in (await relays.search())[2]
-    code, out, err = await relays.search("--key", "a", "-o", "json")
-    assert (code, json.loads(out)["count"], "too old to select by key" in err) == (1, 0, True)

@@ -1,5 +1,6 @@
-"""Every router but a command has the relay, except in a text that yrnode 0.6.0 has stored."""
+"""Every router but a command has the relay, also in a text that yrnode 0.6.0 has stored."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,7 @@ def apply(changes, *known):
 
 
 def store_as_earlier(changes):
-    return Revision(1, str(BASE.changed(changes)), version="0.6.0", reading=FIRST_READING)
+    return Revision(1, str(BASE.changed(changes)), reading=FIRST_READING, guards_entry=True)
 
 
 def get_router(revision):
@@ -77,9 +78,9 @@ def test_another_key_of_the_sample_proxy_needs_its_script(key):
 
 @pytest.mark.parametrize("router", [{}, PROXY, VLLM_ROUTER, LAYERWISE])
 @pytest.mark.parametrize("off", [False, "off"])
-def test_the_relay_of_a_new_file_cannot_be_off(router, off, tmp_path):
+def test_the_relay_of_a_new_file_cannot_be_off(router, off):
     changes = {**router, "router.relay": off}
-    for read in (apply, lambda changes: keep_reading(parse(changes), tmp_path)):
+    for read in (apply, parse):
         with pytest.raises(UsageError, match=rf"^file:\d+: router.relay: {RELAY_IS_REQUIRED}$"):
             read(changes)
 
@@ -109,30 +110,41 @@ def test_the_relay_of_a_new_file_guards_the_entry(changes):
     assert not get_router(apply(changes)).is_open
 
 
-# Delete in 0.8.0: the tests below.
-
-
 @each_known_router
-@pytest.mark.parametrize("more", [{}, OFF, NAMED_RELAY])
-def test_a_stored_text_keeps_its_router_without_the_relay(router, more, tmp_path):
+@pytest.mark.parametrize("more", [{}, OFF, {"router.relay": "off"}, NAMED_RELAY])
+def test_a_stored_router_without_a_relay_gets_one_with_an_open_entry(router, more):
     stored = store_as_earlier(router | more)
-    assert get_router(stored).is_bare
-    assert apply(router | more, stored).reading == stored.reading
-    RevisionFiles(tmp_path).save_text(stored)
-    assert keep_reading(parse(router | more), tmp_path).cluster.router.is_bare
+    again = apply(router | more, stored)
+    assert again.reading == stored.reading
+    for found in map(get_router, (stored, again)):
+        assert (found.relay is not None, found.is_left_open) == (True, True)
 
 
 @each_known_router
-def test_an_edit_brings_the_relay_for_good(router):
+def test_the_commands_read_the_unchanged_file_alike(router, tmp_path):
+    RevisionFiles(tmp_path).save_text(store_as_earlier(router))
+    assert keep_reading(parse(router), tmp_path).cluster.router.is_left_open
+
+
+@each_known_router
+@pytest.mark.parametrize("more", [{}, OFF])
+@pytest.mark.parametrize("guards_entry", [False, True])
+def test_a_relay_that_was_added_without_an_edit_keeps_its_entry(router, more, guards_entry):
+    stored = replace(store_as_earlier(router | more), reading=RELAY_READING, guards_entry=guards_entry)
+    assert get_router(stored).is_open is not guards_entry
+
+
+@each_known_router
+def test_an_edit_brings_the_guard_for_good(router):
     stored = store_as_earlier(router)
     changes = {**router, "env.A": "1"}
     edited = apply(changes, stored)
-    assert not get_router(edited).is_bare
+    assert not get_router(edited).is_open
     assert apply(changes, stored, edited).reading == edited.reading == RELAY_READING
 
 
 @pytest.mark.parametrize(("more", "problem"), [(OFF, "cannot be off"), (NAMED_RELAY, "has the name relay")])
-def test_an_edit_does_not_fall_back_to_a_router_without_the_relay(more, problem):
+def test_an_edit_is_checked_as_a_new_file(more, problem):
     with pytest.raises(UsageError, match=problem):
         apply({**PROXY, **more, "env.A": "1"}, store_as_earlier(PROXY | more))
 

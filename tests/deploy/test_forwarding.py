@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.releases import VERSION_0_6_0, build_release
+from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.terminal import TerminalCommand
 from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
@@ -174,7 +174,7 @@ def test_the_command_of_the_previous_release_carries_a_file(install):
         "sys.stdout.buffer.write(build(*sys.argv[1:4], pathlib.Path(sys.argv[4])))"
     )
     arguments = (Path("runtime").absolute(), "yrnode", sys.executable, Path("venv/bin/yrnode").absolute())
-    command.write_bytes(subprocess.check_output([build_release(VERSION_0_6_0) / "python", "-c", code, *arguments]))
+    command.write_bytes(subprocess.check_output([build_release(LAST_RELEASE) / "python", "-c", code, *arguments]))
     Path("new.yaml").write_text("new")
     assert run(command, "apply", "new.yaml") == (0, "new\n", "")
 
@@ -182,7 +182,7 @@ def test_the_command_of_the_previous_release_carries_a_file(install):
 def test_the_command_carries_a_file_after_a_failed_upgrade(install):
     """The script is already the new one when the previous version is started again."""
     command = install("print(open(sys.argv[2]).read())")
-    earlier = build_release(VERSION_0_6_0)
+    earlier = build_release(LAST_RELEASE)
     Path("venv/bin/python").write_text(f'#!/bin/sh\nexec {earlier}/python "$@"')
     os.unlink("venv/lib/python3/site-packages")
     os.symlink(earlier.parent / "source", "venv/lib/python3/site-packages")

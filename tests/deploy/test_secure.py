@@ -5,7 +5,7 @@ import pytest
 from tests.support import netns
 from tests.support.cluster_file import REMOVED
 from tests.support.images import IMAGE, LIMITS, add_podman, needs_podman
-from tests.support.releases import VERSION_0_6_0, build_release
+from tests.support.releases import LAST_RELEASE, VERSION_0_6_0, build_release
 from tests.support.ssh_site import MODEL, WITH_ETCD
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -14,6 +14,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 def is_etcd_open(host):
     request = f'curl -s -m 5 -d \'{{"key":"Lw=="}}\' http://{netns.address(0)}:2379/v3/kv/range || :'
     return "cluster_id" in host.sh(request)
+
+
+def deploy_unsecured(site, *words):
+    for release in (VERSION_0_6_0, LAST_RELEASE):
+        site.deploy(*words, program=build_release(release) / "yrnode")
 
 
 def add_third_host(site):
@@ -35,8 +40,9 @@ def test_a_new_cluster_gets_certificates_without_a_key_in_its_file(site):
 
 def test_an_upgraded_cluster_grows_without_certificates_until_it_is_secured(site):
     first, second = site.add_host(), site.add_host()
-    site.write_file({"etcd.tls": REMOVED})
-    site.deploy(WITH_ETCD, program=build_release(VERSION_0_6_0) / "yrnode")
+    # Behind a relay, the ranks would have to restart between the two upgrades.
+    site.write_file({"etcd.tls": REMOVED, "router": REMOVED})
+    deploy_unsecured(site, WITH_ETCD)
     before = second.pids()
     third = add_third_host(site)
     site.deploy(WITH_ETCD)
@@ -60,7 +66,7 @@ def test_an_upgraded_cluster_grows_without_certificates_until_it_is_secured(site
 def test_containers_are_upgraded_and_secured_by_one_command(site):
     hosts = [add_podman(site.add_host()) for _ in range(2)]
     site.write_file({"etcd.tls": REMOVED, "deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
-    site.deploy(program=build_release(VERSION_0_6_0) / "yrnode")
+    deploy_unsecured(site)
     assert is_etcd_open(hosts[1])
     assert site.complete(site.deploy("--secure")) == 4
     assert not is_etcd_open(hosts[1])

@@ -1,6 +1,7 @@
 """`deploy` upgrades running hosts from the previous release, and finishes an upgrade that was interrupted."""
 
 import json
+import re
 import urllib.error
 import urllib.request
 
@@ -13,7 +14,7 @@ from tests.support.cluster_file import REMOVED, STORE
 from tests.support.etcd import ETCD
 from tests.support.images import IMAGE, LIMITS, add_podman, list_containers, needs_podman
 from tests.support.node import open_url
-from tests.support.releases import FORMAT_2, LAST_RELEASE, build_release
+from tests.support.releases import FORMAT_2, LAST_RELEASE, VERSION_0_6_0, build_release
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
 from tests.support.vllm import read_external_hits
 from tests.support.waiting import scale, wait_until
@@ -125,14 +126,11 @@ def test_three_containers_are_upgraded_under_traffic_while_a_rank_is_killed(site
 
 
 def interrupt_upgrade(site, count):
-    """Return the hosts, of which only the first one is upgraded.
-
-    The stored revision has a key that this version accepts only there, so the file is edited for the upgrade.
-    """
+    """Return the hosts, of which only the first one is upgraded. The file is edited together with the upgrade."""
     hosts = [site.add_host() for _ in range(count)]
-    site.write_file({"router": {"kind": "relay", "node": "npu1", "group": "on-npu1"}})
+    site.write_file({"router": {"kind": "relay", "node": "npu1", "groups": ["on-npu1"]}})
     deploy_previous_release(site, WITH_ETCD)
-    site.change({"router.group": REMOVED, "router.groups": ["on-npu1"]})
+    site.change({"restarts.max_delay": "59s"})
     site.deploy(WITH_ETCD, kill_at="npu1: upgraded")
     assert list_versions(hosts) == [__version__] + [PREVIOUS_RELEASE] * (count - 1)
     return hosts
@@ -173,6 +171,26 @@ def test_an_interrupted_upgrade_ends_without_an_unreachable_host(site):
     assert "npu3: upgraded" in site.deploy(WITH_ETCD)
     assert last.fetch_status()["ready"]
     assert [host.pids() for host in others] == before
+
+
+def test_an_upgrade_is_refused_until_the_processes_of_the_release_before_last_have_restarted(site):
+    # Delete in 0.9.0.
+    host = site.add_host()
+    aside = {"ranks": {"npu1": 1}, "model": MODEL, "devices": {"npu1": [1]}, "port": 6700}
+    site.write_file({"router": {"kind": "relay", "node": "npu1", "groups": ["on-npu1"]}, "groups.aside": aside})
+    site.deploy(WITH_ETCD, program=build_release(VERSION_0_6_0) / "yrnode")
+    deploy_previous_release(site, WITH_ETCD)
+    steps = ["restart on-npu1", "restart router --node npu1"]
+    while steps:
+        with site.unchanged():
+            refusal = site.deploy(WITH_ETCD, code=1)
+        assert sorted(re.findall("first run: yrnode (.*)", refusal)) == steps
+        before = host.pids()
+        host.run("yrnode", *steps.pop().split(), "--yes")
+        wait_until(lambda before=before: host.pids() != before and host.fetch_status()["ready"], 120)
+    before = host.pids()
+    assert "npu1: upgraded" in site.deploy(WITH_ETCD)
+    assert host.pids() == before
 
 
 def test_an_older_release_is_refused_until_it_is_stopped(site):

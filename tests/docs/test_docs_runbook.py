@@ -74,4 +74,6 @@ def test_the_sections_that_cards_of_the_last_release_link_to_exist(page):
     released = subprocess.check_output(["git", "show", f"{LAST_RELEASE}:{page}"], cwd=ROOT, encoding="utf-8")
     anchors = set(map(make_anchor, re.findall(r"^## (.*)", released, re.MULTILINE)))
     assert anchors
-    assert anchors - list_anchors((ROOT / page).read_text("utf-8")) == set()
+    # `deploy` upgrades no cluster that has this problem.
+    solved = {"the-router-has-no-relay", "路由前没有中继"}
+    assert anchors - solved - list_anchors((ROOT / page).read_text("utf-8")) == set()

@@ -1,7 +1,6 @@
 """What a faulty cache worker means for ranks with and without a circuit breaker, in the status and for restarts."""
 
 from dataclasses import replace
-from unittest.mock import MagicMock
 
 import pytest
 
@@ -11,9 +10,7 @@ from tests.policy.snapshots import FAILING, ME, RANKS, snapshot, spec, view
 from tests.policy.test_policy_delivery import client_errors
 from tests.policy.test_policy_hang import create, missed, stalled
 from yrnode.cli.control import format_impact
-from yrnode.deploy.plan.replacement_status import list_failures
 from yrnode.explain.incidents.cache_stalls import add_stall
-from yrnode.explain.status.worker_impact import describe_worker_stop
 from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.check_result import fail, ok, unknown
 from yrnode.model.cluster import NodeRegistration
@@ -23,7 +20,6 @@ from yrnode.model.incident import NodeHealth
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.routing import RouterStatus
 from yrnode.node.operator.operator_requests import describe_impact
-from yrnode.node.reporting.detectors import run_detectors
 from yrnode.policy.operator.impact import compute_impact
 from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.published_health import build_health
@@ -137,26 +133,3 @@ def test_the_impact_of_a_worker_names_the_groups_of_all_nodes(verb, breaker, rep
         assert ("may stall" if name in stalling else "served without the cache") in line
         assert ("wrong responses" in line) is (name in stalling)
     assert ("serve" in build_health(s).groups_without_breaker) is ("serve" in stalling)
-
-
-def test_the_impact_of_a_worker_warns_on_each_node_where_vllm_hides_failed_loads():
-    own = build_snapshot(view(RANK, breaker=BreakerReport(hides_failed_loads=True)))
-    reporting = NodeRegistration("i", health=build_health(own))
-    other = change_cluster(build_snapshot(view(RANK, breaker=CLOSED)), nodes={"n1": reporting})
-    for s in (own, other):
-        (line,) = describe_worker_stop(["serve"], [ME], s)
-        assert "wrong responses until the group restarts" in line
-
-
-@pytest.mark.parametrize("first", [CLOSED, MISSING])
-async def test_a_hidden_failure_of_any_rank_asks_for_a_restart(first):
-    failed = view(RANKS[1], breaker=BreakerReport(has_hidden_failure=True))
-    s = snapshot(view(RANK, breaker=first), failed, group_layouts=LAYOUTS)
-    state = MagicMock(problems={}, create_snapshot=lambda _: s, redact_cause=lambda cause: cause)
-    await run_detectors(state, MagicMock())
-    problems = get_status(replace(s, problems=state.problems))["problems"]
-    (problem,) = (each for each in problems if each["kind"] == "wrong-answers")
-    assert RANKS[1] in problem["text"]
-    assert problem["advice"]["action_needed"]
-    assert problem["advice"]["commands"] == ["yrnode restart serve"]
-    assert list(list_failures(get_status(s), ["serve"], ())) == [problem["text"]]

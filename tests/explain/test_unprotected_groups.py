@@ -1,6 +1,5 @@
 """The status names the groups whose ranks lack a protection, and those that may read each other's blocks."""
 
-import json
 import subprocess
 from dataclasses import replace
 
@@ -17,11 +16,9 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot, map_slots
 from yrnode.model.protection import Protection
-from yrnode.node.ranks import rank_protections
 from yrnode.node.ranks.feature_watch import FeatureWatch
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 from yrnode.programs.vllm.spec.plugins import choose_plugin_variables
-from yrnode.programs.vllm.spec.resumption import get_package_dir
 
 WRITES = {"ascend_store": {"extra": {"consumer_is_to_put": True}}, "mooncake": {}}
 STAGES = {
@@ -56,7 +53,7 @@ def examine(create_host, tmp_path):  # noqa: F811
         if "keys" in reports:
             (tmp_path / IDENTITY_FILE).write_text("1")
         if "state" in reports:
-            map_slots(tmp_path / f"{FILE_PREFIX}0", Slot, 1)[0].hides_failed_loads = "hidden loads" in reports
+            map_slots(tmp_path / f"{FILE_PREFIX}0", Slot, 1)
         spec = replace(spec, cache_plugin=spec.cache_plugin | {"directory": str(tmp_path)}, log_file=tmp_path / "log")
         env = {"YRNODE_INSTANCE": "1", **choose_env(spec)}
         words = ["/bin/sh", "-c", "echo; read x"]
@@ -87,7 +84,6 @@ def list_reasons(causes):
     [
         (MOONCAKE, ("keys", "state"), []),
         (MOONCAKE, (), [Protection.OWN_KEYS, Protection.FAILED_LOADS]),
-        ({}, ("keys", "state", "hidden loads"), [Protection.FAILED_LOADS]),
         ({"datasystem.breaker.enabled": False}, ("keys",), [Protection.FAILED_LOADS]),
         ({"datasystem.breaker.enabled": False}, ("keys", "state"), []),
         (DECODE | {"groups.a.kv_connector": {"mooncake": {}, "ascend_store": {"backend": "mooncake"}}}, (), []),
@@ -108,33 +104,16 @@ async def test_a_rank_of_the_datasystem_without_the_plugin_still_lacks_its_break
     assert list_reasons(await examine({})) == ["unprotected", "no-breaker"]
 
 
-def choose_relayed_env(spec):
-    """As 0.6.0 has started a rank behind a relay."""
-    return {"PYTHONPATH": str(get_package_dir(spec))}
-
-
 @pytest.mark.parametrize(
-    ("choose_env", "is_hybrid", "release", "missing"),
+    ("choose_env", "missing"),
     [
-        (choose_plugin_variables, True, "0.23.0", []),
-        (lambda _: {}, False, "0.35.0", [Protection.FAILED_TRANSFERS]),
-        (
-            lambda spec: choose_relayed_env(spec) | {"VLLM_PLUGINS": "ascend"},
-            False,
-            "",
-            [Protection.FAILED_TRANSFERS],
-        ),
-        (choose_relayed_env, False, "0.23.0", []),
-        (choose_relayed_env, True, "0.35.0", []),
-        (choose_relayed_env, True, "0.23.0", [Protection.SLIDING_WINDOW]),
+        (choose_plugin_variables, []),
+        (lambda _: {}, [Protection.FAILED_TRANSFERS]),
+        (lambda spec: choose_plugin_variables(spec) | {"VLLM_PLUGINS": "ascend"}, [Protection.FAILED_TRANSFERS]),
     ],
 )
-async def test_a_decode_rank(examine, tmp_path, monkeypatch, choose_env, is_hybrid, release, missing):
-    monkeypatch.setattr(rank_protections, "read_release", lambda _: release)
-    layers = ["full_attention", "sliding_attention" if is_hybrid else "full_attention"]
-    (tmp_path / "config.json").write_text(json.dumps({"layer_types": layers}))
-    models = {f"groups.{name}.model": str(tmp_path) for name in "ab"}
-    assert list_missing(await examine(DECODE | models, choose_env=choose_env)) == missing
+async def test_a_decode_rank(examine, choose_env, missing):
+    assert list_missing(await examine(DECODE, choose_env=choose_env)) == missing
 
 
 @pytest.mark.parametrize(

@@ -69,5 +69,5 @@ async def _scrape(state, certificate):
     for count in (1, 2):
         metrics.cache_history.add_sample(R0, "r1", CacheCounts(8 * count, count, 4 * count, count), 990.0 + count)
     usage = UsageRow("team", "m", [2, 8, 4, 11, 0, 1, 0])
-    metrics.observe_relay([create_report(create_stream()) | {"usage": [usage]}])
+    metrics.observe_relay([create_report(create_stream(), usage=[usage])])
     return metrics.render().decode()

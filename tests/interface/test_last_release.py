@@ -9,9 +9,14 @@ from docs.reference import PARTS
 from tests.interface.full_scrape import scrape_all_metrics
 from tests.support.pages import ROOT
 from tests.support.releases import LAST_RELEASE, require_commit
+from yrnode import __version__
 
-REMOVED: dict[str, str] = {}
-"""The intended removals, each with its spelling under "Removed names" in the change log."""
+REMOVED = {
+    "flag apply --add-relay": "`--add-relay`",
+    "key ApplyRequest.add_relay": "`add_relay`",
+    **{f"key Versions.{key}": f"`versions.{key}`" for key in ("reached", "waits_for", "postponed")},
+}
+"""The intended removals, each with its spelling in the change log."""
 PAGES = ("commands.md", "api.md", "metrics.md")
 _CODE = re.compile(r"`([^`]+)`")
 _TYPE_LINK = re.compile(r"\[(\w+)\]\(#")
@@ -99,5 +104,6 @@ def test_only_the_names_in_the_change_log_are_gone():
     assert {name.split()[0] for name in released} == {"command", "flag", "route", "output", "key", "metric"}
     gone = released - present
     assert gone == REMOVED.keys(), f"gone since the last release: {', '.join(sorted(gone))}"
-    announced = (ROOT / "CHANGELOG.md").read_text("utf-8").partition("### Removed names")[2].partition("\n#")[0]
+    changes = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    announced = changes.partition(f"### Names removed in {__version__}")[2].partition("\n#")[0]
     assert [name for name in REMOVED.values() if name not in announced] == []

@@ -9,13 +9,12 @@ import pytest
 
 from tests.support.cluster_file import DEFAULT_SECURITY, RARE_TESTS, REMOVED
 from tests.support.relay import open_client, read_stream
-from tests.support.releases import VERSION_0_6_0
 from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import VLLM_ROUTER, connect_stages, running, split, two_replicas
 from tests.support.streams import CHAT, TEXT
 from tests.support.text_client import APIS, TextClient, build_body
 from tests.support.waiting import until
-from tests.upgrade.upgraded_node import list_pending, start_old_cluster
+from tests.upgrade.upgraded_node import list_pending
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 KEYS = ["key-of-the-first-team", "key-of-the-second-team"]
@@ -107,26 +106,3 @@ async def test_a_resumed_stream_stays_in_the_cache_of_its_key():
             assert node.pids()["rank/blue/0"] != pid
             rank = connect_rank(http, node, "blue")
             assert await list_hits(rank, node.router, (KEYS[0], key), TEXT, body | {"max_tokens": 1}) == [False, True]
-
-
-async def test_the_processes_of_0_6_0_are_named_until_they_restart():
-    """Delete in 0.8.0."""
-    file = connect_stages(split({"api-key": KEYS}, kind="relay")).changed(QUIET)
-    with start_old_cluster(file, release=VERSION_0_6_0) as cluster:
-        node = cluster["n0"]
-        node.upgrade()
-        node.wait("the problems", lambda: list_sharing(node) == {"router", "rank/p/0", "rank/d/0"})
-        assert list_pending(node) == []
-        run_command(node, "restart", "router", "--node", "n0")
-        node.wait("the new relay", lambda: list_sharing(node) == {"rank/p/0", "rank/d/0"})
-        node.wait("its start", lambda: node.component("router")["state"] == "ready")
-        added = add_key(node, "a")
-        assert "the prefix cache of p" in added["warnings"][0]
-        assert "yrnode restart" in added["warnings"][0]
-        async with open_client() as http:
-            hits = await list_hits(connect_rank(http, node, "p"), node.router, [*KEYS, added["key"]] * 2, CHAT)
-            assert hits == [False] * 3 + [True] * 3
-        run_command(node, "restart", "p")
-        node.wait("the new rank", lambda: list_sharing(node) == {"rank/d/0"})
-        run_command(node, "restart", "d")
-        node.wait("no problem", lambda: not list_sharing(node))

@@ -26,7 +26,6 @@ def test_the_group_restarts_with_equal_flags_and_the_old_node_keeps_its_features
         new.program = old.program = build_release(LAST_RELEASE) / "yrnode"
         nodes.start()
         nodes.wait_ready()
-        old.wait_for_event("yrnode", "version-reached")
         flags, pids = list_flags(old, "rank/serve/1"), nodes.pids()
 
         new.process.send_signal(signal.SIGUSR1)
@@ -43,7 +42,6 @@ def test_the_group_restarts_with_equal_flags_and_the_old_node_keeps_its_features
             assert list_flags(old, "rank/serve/1") == flags
             assert list_flags(new, "rank/serve/0") == flags
 
-        assert old.status()["versions"]["reached"] == old.status()["version"]
         run_command(old, "stop", "serve", "--drain")
         nodes.wait("the stop", lambda: not any(nodes.pids("rank").values()))
         for node in (new, old):

@@ -169,7 +169,7 @@ def test_the_group_starts_when_the_worker_is_clean_and_records_the_data_id() -> 
     assert decide(STOPPING, worker(S.CLEANING)) == {}
     (action,) = decide_all(STOPPING, CLEAN, etcd_data_id="b")
     assert action.operation is GroupOperation.START
-    expected = replace(STOPPING, state=GroupState.RUNNING, etcd_data_id="b", nodes=("n0",), started_as="0.6.0")
+    expected = replace(STOPPING, state=GroupState.RUNNING, etcd_data_id="b", nodes=("n0",))
     assert action.record == replace(expected, started_at=100.0)
 
 

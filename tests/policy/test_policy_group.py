@@ -164,7 +164,7 @@ def test_the_failure_count_is_reset_after_ten_minutes(ready_since: float | None,
 
 def test_a_group_starts_when_every_member_is_clean() -> None:
     stopping = serve(record(GroupState.STOPPING, 3, failures=2))
-    started = record(n=3, failures=2, nodes=("n0",), started_at=100.0, started_as="0.6.0")
+    started = record(n=3, failures=2, nodes=("n0",), started_at=100.0)
     assert decide(stopping, *map(clean, RANKS)) == (G.START, started)
     # The generation that the members ran before does not matter.
     assert decide(stopping, clean(RANKS[0], generation=2), clean(RANKS[1], generation=2)) is not None

@@ -224,7 +224,7 @@ def test_a_group_starts_when_every_node_is_clean() -> None:
     assert found is not None
     assert (found.operation, found.record) == (
         G.START,
-        replace(group.record, state=GroupState.RUNNING, started_at=100.0, started_as="0.6.0"),
+        replace(group.record, state=GroupState.RUNNING, started_at=100.0),
     )
 
 

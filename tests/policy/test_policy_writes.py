@@ -84,7 +84,6 @@ RESET = {
     "written_at": 1e9,
     "began_at": NodeTime(ME, 1e9),
     "recovery": EngineRecovery(step=1),
-    "started_as": "0.6.0",
     "started_at": 1.7e9,
 }
 

@@ -21,7 +21,6 @@ from yrnode.model.incident import NodeFaults, RankFault
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.model.snapshot import NodeProblem, Snapshot
-from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.published_health import get_outline, limit_problems
 from yrnode.policy.revisions.report import list_target_statuses
@@ -139,12 +138,12 @@ RESTARTED_ROUTER = Escalation(steps=(EscalationStep(EscalationLevel.ROUTER, Caus
     ],
 )
 def test_a_node_publishes_its_faults(own, faults):
-    assert read_faults(build_health(own)) == faults
+    assert build_health(own).faults == faults
 
 
 def test_equal_faults_are_published_once_and_their_texts_may_wait():
     one = build_health(snapshot(*map(create_silent_rank, RANKS)))
     other = build_health(snapshot(*(create_silent_rank(name, "is silent") for name in RANKS)))
-    assert read_faults(one).ranks == (RankFault("serve", SILENT),)
+    assert one.faults.ranks == (RankFault("serve", SILENT),)
     assert one != other
     assert get_outline(one) == get_outline(other)

@@ -177,10 +177,6 @@ def test_a_failed_script_does_not_open_the_entry():
     assert read_rules(two) is None
 
 
-def test_no_address_counts_as_a_node():
-    assert read_rules(TwoRevisions({}, OLD))["node_addresses"] == []
-
-
 def test_a_key_that_only_the_relay_has_is_redacted():
     secrets = KnownSecrets()
     secrets.add_secrets(load(1).cluster, RENDERER.file, (), ["open-sesame-1"])

@@ -147,12 +147,6 @@ async def test_a_refusal_at_a_limit_names_the_setting(setting, value, code):
     assert usage.cpu_s > 0
 
 
-def test_the_report_of_an_earlier_relay_has_no_usage():
-    link = create_link()
-    link.record_reports([{"counts": {"answered": 1}, "convictions": [], "is_overloaded": True}])
-    assert (link.state.relay_counts.answered, link.state.relay_usage, link.state.is_overloaded) == (1, (), True)
-
-
 @pytest.mark.parametrize(
     ("lags_s", "has_backlog", "transfers", "limits"),
     [

@@ -61,6 +61,7 @@ def create_rules(groups=None, **changes):
         "prefill_groups": {},
         "test_sources": [],
         "gateways": [],
+        "shares_cache": False,
     } | changes
 
 

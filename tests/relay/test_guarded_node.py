@@ -9,6 +9,7 @@ import pytest
 from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
 from tests.support.node import open_url
+from tests.support.releases import LAST_RELEASE, VERSION_0_6_0
 from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import PROXY, PYTHON, running, split, two_replicas
 from tests.support.steady_client import SteadyClient
@@ -90,10 +91,13 @@ def list_warning_commands(node):
 @pytest.mark.slow
 def test_the_entry_of_an_upgraded_cluster_stays_open_until_the_file_closes_it(tmp_path):
     file = two_replicas(relay=False).changed(write_key(tmp_path, "first-key"))
-    with start_old_cluster(file) as nodes:
+    with start_old_cluster(file, release=VERSION_0_6_0) as nodes:
         node = nodes["n0"]
-        # The last release leaves the entry open when a router gets its first relay.
+        # 0.6.0 leaves the entry open when a router gets its first relay.
         apply_changes(node, {"router.relay": True}, "--rollout", "--traffic-timeout=1s")
+        node.upgrade(to=LAST_RELEASE)
+        run_command(node, "restart", "relay")
+        wait_until_serving(node)
         node.upgrade()
         url = node.router
         assert "no change" in run_command(node, "apply", "--rollout")
@@ -103,12 +107,6 @@ def test_the_entry_of_an_upgraded_cluster_stays_open_until_the_file_closes_it(tm
         wait_until_serving(node)
         assert post(url, *COMPLETION) == 200
         assert list_warning_commands(node) == ["status", "check"]
-
-        # The proxy takes only a server that answers, so this is one of the ranks under another name.
-        alias = node.url("rank/blue/0").replace(":", ":0")
-        # The relay of the last release still runs, and admits this.
-        assert post(url, "/instances/add", {"type": "decode", "instances": [alias]}) == 200
-        node.wait("the problem", lambda: "foreign-backend" in [p["kind"] for p in node.status()["problems"]])
 
         apply_changes(node, {"router.guard": True}, "--rollout")
         assert [post(url, *COMPLETION), post(url, *LISTING), post(url, *COMPLETION, "first-key")] == [401, 401, 200]

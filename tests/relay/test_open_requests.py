@@ -198,7 +198,7 @@ def test_for_whom_the_last_of_eight_seats_is_kept(running_loads, is_reserved, mo
     assert not shares.is_seat_reserved(request, loads)
 
 
-async def test_a_relay_of_an_earlier_release_is_named_and_an_ended_one_has_no_requests(tmp_path_factory):
+async def test_a_relay_without_a_valid_response_is_named_and_an_ended_one_has_no_requests(tmp_path_factory):
     async def close(reader, writer):
         await reader.readline()
         writer.close()
@@ -207,7 +207,7 @@ async def test_a_relay_of_an_earlier_release_is_named_and_an_ended_one_has_no_re
     assert await find(run_dir) == []
     (run_dir / "relay").mkdir()
     async with await asyncio.start_unix_server(close, run_dir / "relay" / "0.sock"):
-        with pytest.raises(CommandFailed, match="before the upgrade"):
+        with pytest.raises(CommandFailed, match="is invalid"):
             await find(run_dir)
     assert await find(run_dir) == []
 

@@ -114,7 +114,7 @@ async def test_only_this_host_and_the_nodes_send_tests(remote, sources, is_test)
     """No interface has 127.0.0.9, so it stands for another host."""
     guard = EntryGuard(awaits_rules=False)
     rules = {"is_guarded": False, "groups": {}, "has_outdated_router": False, "node_secrets": [], "health_path": ""}
-    guard.update(rules | {"prefill_groups": {}, "gateways": [], "test_sources": sources})
+    guard.update(rules | {"prefill_groups": {}, "gateways": [], "test_sources": sources, "shares_cache": False})
     transport = Mock(get_extra_info={"sockname": ("127.0.0.2", 80)}.get)
     request = make_mocked_request("POST", f"{TEXT}?probe=yrnode", transport=transport).clone(remote=remote)
     await guard.admit(request)

@@ -133,7 +133,7 @@ def test_a_request_without_the_ranks_key_stays_with_the_router_that_adds_it(offe
     groups = {
         group: {"models": names, "keys": ["key"], "next_keys": [], "generation": ""} for group, names in ONE.items()
     }
-    ring.update({"groups": groups, "prefill_groups": {}, "has_outdated_router": False})
+    ring.update({"groups": groups, "prefill_groups": {}, "has_outdated_router": False, "shares_cache": False})
     balancer = create_balancer("ascend-proxy", ONE, avoided=["a"])
     assert describe_targets(balancer, BIG, access=Access(ring, offered, ring.find_groups(offered))) == expected
 

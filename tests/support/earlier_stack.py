@@ -1,6 +1,7 @@
 """A stack of an earlier release with something of everything that it stores.
 
 `python -m tests.support.earlier_stack COMMIT` saves that as test data, in tests/compat/migration/data/COMMIT.
+The later releases need `vllm-router` in `PATH`.
 """
 
 import base64
@@ -16,11 +17,11 @@ from tests.support.node import RunningNode
 from tests.support.pages import ROOT
 from tests.support.ports import allocate_ports
 from tests.support.rank_client import wait_for_first_rounds
-from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_6_0, build_release
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_6_0, VERSION_0_7_0, build_release
 from tests.support.revisions import change_file
 
 DATA = ROOT / "tests/compat/migration/data"
-SAVED_RELEASES = (FORMAT_1, FORMAT_2, VERSION_0_6_0)
+SAVED_RELEASES = (FORMAT_1, FORMAT_2, VERSION_0_6_0, VERSION_0_7_0)
 CLUSTER = "saved"
 PAUSE_REASON = "maintenance of the switch"
 WITHOUT_LATER_KEYS = {"network": REMOVED}
@@ -35,6 +36,11 @@ def build_fake_command(commit):
 def build_cluster_file(commit):
     file = node_file(1, cache=True, cluster=CLUSTER, bin={"vllm": build_fake_command(commit)})
     file = file.changed({"groups.spare": fake_group({"n0": 1}, allocate_ports(1), devices={"n0": [7]})})
+    if commit == VERSION_0_7_0:
+        port = allocate_ports(2)
+        # The relay that this text does not name gives the revisions a reading of their own.
+        router = {"node": "n0", "kind": "vllm-router", "groups": ["serve"], "port": port}
+        return file.changed({"router": router, "router.args.prometheus-port": port + 1})
     if commit != VERSION_0_6_0:
         return file.changed(WITHOUT_LATER_KEYS)
     port = allocate_ports(2)
@@ -66,6 +72,8 @@ class EarlierNode(RunningNode):
         if self.commit == VERSION_0_6_0:
             self._add_relay()
             self._spoil_answers()
+        elif self.commit == VERSION_0_7_0:
+            self._add_named_keys()
         else:
             self.require("restart", "serve", "--yes")
         self.wait("the restart", lambda: self.component("rank/serve/0").get("generation") == 2, 120)
@@ -82,6 +90,13 @@ class EarlierNode(RunningNode):
         self.require("apply", "--yes")
         self.require("rollout", "router", "--yes")
         self.wait_ready(180)
+
+    def _add_named_keys(self):
+        """The first one brings a revision with a generated key, whose rollout restarts both groups."""
+        self.require("keys", "add", "team", "--yes")
+        self.require("rollout", "--yes", "--traffic-timeout=1s")
+        self.require("keys", "add", "former", "--yes")
+        self.require("keys", "revoke", "former", "--yes")
 
     def _spoil_answers(self):
         """`serve` restarts for a reason that is stored beside a substitute."""

@@ -27,7 +27,7 @@ def create_stream(**changes):
     return replace(record, **changes)
 
 
-def create_report(*records, cpu_s=1.0):
+def create_report(*records, cpu_s=1.0, **changes):
     """The report of a process that has finished these records since its start."""
     latencies = LatencyTotals()
     for record in records:
@@ -39,6 +39,19 @@ def create_report(*records, cpu_s=1.0):
         "cpu_s": cpu_s,
         "refusals": {},
         "latencies": latencies.build_report(),
+        "dropped_lines": {"flood": 0, "disk": 0, "error": ""},
+        "is_overloaded": False,
+        "has_certificate": False,
+        "reached_limits": [],
+        "busiest_clients": {},
+        "samples": [],
+        "running": {"groups": [], "compared": [], "silent": []},
+        "usage": [],
+        "longest_waits": [],
+        "reported_at": cpu_s,
+        "replacements": 0,
+        "keys_digest": "",
+        **changes,
     }
 
 

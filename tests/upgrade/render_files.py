@@ -13,8 +13,6 @@ from yrnode.node.revisions.rendering import Renderer
 from yrnode.programs.specs import Host, build_specs
 
 ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
-NEW_KEYS = {"share_prefix_cache"}
-"""The last release does not have these."""
 
 
 def render_revision(directory, revision):
@@ -24,15 +22,12 @@ def render_revision(directory, revision):
         commands = {f"{s.name} on {host.node}": describe_command(s) for host in hosts for s in build_specs(host)}
     except UsageError as e:
         return {"error": e.lines}
-    values = cluster.model_dump(mode="json", exclude=NEW_KEYS)
+    values = cluster.model_dump(mode="json")
     return {"id": revision.id, "values": values, "commands": commands}
 
 
 def describe_command(spec):
-    env = dict(spec.env)
-    # Delete in 0.8.0: the specs of 0.6.0 name the middleware's package, which each start adds now.
-    paths = [path for path in env.pop("PYTHONPATH", "").split(":") if path != str(spec.working_dir / "python")]
-    return {"argv": spec.argv, "env": env | ({"PYTHONPATH": ":".join(paths)} if any(paths) else {})}
+    return {"argv": spec.argv, "env": dict(spec.env)}
 
 
 if __name__ == "__main__":

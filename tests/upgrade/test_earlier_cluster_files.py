@@ -3,20 +3,18 @@
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.releases import LAST_RELEASE, build_release
+from tests.support.releases import LAST_RELEASE, build_checkout, build_release
 from tests.support.waiting import scale
 from yrnode.config.vllm_switches import ON_BY_DEFAULT
-from yrnode.model.revision import FIRST_READING, SECOND_READING, THIRD_READING
+from yrnode.model.revision import READINGS
 
 pytestmark = pytest.mark.timeout(400)
 
-STORED_READINGS = (FIRST_READING, SECOND_READING, THIRD_READING)
 EACH_CONVERSION = """\
 cluster: c
 nodes: {a: {address: 10.0.0.1}}
@@ -59,21 +57,30 @@ def render_revisions(python, source, file):
     return json.loads(output.replace(str(Path(python).parent), "BIN").replace(str(source), "SOURCE"))
 
 
+def remove_new_keys(values, earlier):
+    if not (isinstance(values, dict) and isinstance(earlier, dict)):
+        return values
+    return {key: remove_new_keys(value, earlier[key]) for key, value in values.items() if key in earlier}
+
+
 def test_a_stored_revision_of_each_reading_renders_as_in_the_last_release(tmp_path):
     release = build_release(LAST_RELEASE)
     source = release.parent.resolve() / "source"
     texts = [EACH_CONVERSION, OLD_KEYS, *list_published_files(source)]
     assert len(texts) > 10
-    revisions = [{"text": text, "reading": reading} for text in texts for reading in STORED_READINGS]
+    revisions = [{"text": text, "reading": reading} for text in texts for reading in READINGS]
     file = tmp_path / "revisions.json"
     file.write_text(json.dumps(revisions))
     old = render_revisions(release / "python", source, file)
-    new = render_revisions(sys.executable, ROOT, file)
+    new = render_revisions(build_checkout() / "python", ROOT, file)
     assert [found["error"] for found in old if "error" in found] == []
-    assert len({str(found["commands"]) for found in old[:3]}) == len(STORED_READINGS)
+    assert len({str(found["commands"]) for found in old[:3]}) == 3
     for revision, expected, found in zip(revisions, old, new, strict=True):
-        if "read_ahead" not in revision["text"]:
-            # Delete in 0.8.0: this default of 0.6.0 has changed, and no command depends on it.
-            assert expected["values"]["restarts"]["read_ahead"] is True
-            expected["values"]["restarts"]["read_ahead"] = None
-        assert found == expected, revision
+        assert found["id"] == expected["id"]
+        router = expected["values"]["router"]
+        if router and router["relay"] is None and router["kind"] != "command":
+            # Delete in 0.9.0: the last release runs this router without a relay.
+            assert found["values"]["router"]["relay"]
+        else:
+            assert remove_new_keys(found["values"], expected["values"]) == expected["values"], revision
+            assert found["commands"] == expected["commands"], revision

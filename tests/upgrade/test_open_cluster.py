@@ -12,9 +12,8 @@ from tests.support.cluster_file import DEFAULT_SECURITY, cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.etcd_nodes import NODES, delete_data, has_all_members, url
 from tests.support.node import RunningNode
-from tests.support.releases import VERSION_0_6_0
 from tests.support.revisions import apply_changes, read_file, run_command
-from tests.upgrade.upgraded_node import list_pending, start_old_cluster
+from tests.upgrade.upgraded_node import list_pending, start_unsecured_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
@@ -58,7 +57,7 @@ def secure(nodes):
 def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
     file = cluster_file(4).changed({**DEFAULT_SECURITY, "groups.serve.ranks": {"n1": 1}})
     later = {f"nodes.{name}": file["nodes"].pop(name) for name in ("n2", "n3")}
-    with start_old_cluster(file, 2, VERSION_0_6_0) as nodes:
+    with start_unsecured_cluster(file, 2) as nodes:
         first, second = nodes.nodes.values()
         first.upgrade()
         second.upgrade()
@@ -102,7 +101,7 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
 
 
 def test_a_single_node_is_secured_with_its_data_and_its_cache(tmp_path):
-    with start_old_cluster(cluster_file(1, cache=True).changed(DEFAULT_SECURITY), 1, VERSION_0_6_0) as nodes:
+    with start_unsecured_cluster(cluster_file(1, cache=True).changed(DEFAULT_SECURITY), 1) as nodes:
         node = nodes["n0"]
         node.upgrade()
         run_command(node, "etcdctl", "put", "/mine", "kept")
@@ -125,7 +124,7 @@ def test_a_single_node_is_secured_with_its_data_and_its_cache(tmp_path):
 
 @pytest.mark.parametrize("is_first", [False, True], ids=["beside the others", "before the others"])
 def test_a_node_with_an_empty_disk_takes_the_mark_of_a_cluster_whose_file_does_not_show_it(is_first):
-    with start_old_cluster(cluster_file(2).changed({"groups.serve.ranks": {"n1": 1}}), 2, VERSION_0_6_0) as nodes:
+    with start_unsecured_cluster(cluster_file(2).changed({"groups.serve.ranks": {"n1": 1}}), 2) as nodes:
         first, second = nodes.nodes.values()
         first.upgrade()
         second.upgrade()

@@ -21,8 +21,6 @@ from yrnode import __version__
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
 PAUSE_REASON = "paused-by-the-new-version"
-OLD_VARIABLES = {"YRNODE_HOME", "YRNODE_GENERATION", "YRNODE_LIFE"}
-"""0.6.0 repeats the marks of an instance in them, which vLLM does not read."""
 FREEZE_S = 2.5
 """Shorter than what remains of a daemon's lease."""
 
@@ -47,8 +45,7 @@ def read_command(cluster):
     """Return the names of the flags and variables, which are the same for all ranks."""
     ranks = [psutil.Process(pid) for pid in cluster.pids("rank").values()]
     commands = ({*(word for word in rank.cmdline() if word.startswith("--")), *rank.environ()} for rank in ranks)
-    # PYTHONPATH names the plug-in, which each upgraded node gives to its own ranks at once.
-    first, second = (command - {*OLD_VARIABLES, "PYTHONPATH"} for command in commands)
+    first, second = commands
     assert first == second
     return first
 

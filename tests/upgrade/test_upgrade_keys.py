@@ -6,7 +6,7 @@ from tests.node.test_own_key import KEY, RANK, RELAY, assert_needs_key, request,
 from tests.support.rank_client import url
 from tests.support.revisions import apply_changes
 from tests.support.routed_node import routed_file
-from tests.upgrade.upgraded_node import list_pending, start_old_cluster
+from tests.upgrade.upgraded_node import list_pending, start_unsecured_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
@@ -16,7 +16,9 @@ def test_an_open_cluster_stays_open(tmp_path, monkeypatch, problem):
     (tmp_path / "key.sh").write_text("export VLLM_API_KEY=\n" if "empty" in problem else "true\n")
     if "empty" not in problem:
         monkeypatch.setenv("VLLM_API_KEY", KEY)
-    with start_old_cluster(routed_file({"a": {}}, RELAY).changed({"env_from": [tmp_path / "key.sh"]})) as cluster:
+    with start_unsecured_cluster(
+        routed_file({"a": {}}, RELAY).changed({"env_from": [tmp_path / "key.sh"]})
+    ) as cluster:
         node = cluster["n0"]
         node.wait_members(a="in")
         node.upgrade()
@@ -33,7 +35,9 @@ def test_an_open_cluster_stays_open(tmp_path, monkeypatch, problem):
 def test_a_key_whose_file_has_vanished_before_the_upgrade_is_kept(tmp_path):
     (tmp_path / "key").write_text(KEY)
     (tmp_path / "key.sh").write_text(f"export VLLM_API_KEY=$(cat {tmp_path}/key)\n")
-    with start_old_cluster(routed_file({"a": {}}, RELAY).changed({"env_from": [tmp_path / "key.sh"]})) as cluster:
+    with start_unsecured_cluster(
+        routed_file({"a": {}}, RELAY).changed({"env_from": [tmp_path / "key.sh"]})
+    ) as cluster:
         node = cluster["n0"]
         node.wait_members(a="in")
         (tmp_path / "key").unlink()
@@ -47,7 +51,7 @@ def test_an_open_model_beside_one_with_a_key_stays_open_and_blocks_no_change(tmp
     (tmp_path / "key.sh").write_text(f"export KEY_OF_B={KEY}\n")
     with_key = {"model": "b", "args": {}, "env": {"VLLM_API_KEY": "${KEY_OF_B}"}}
     file = routed_file({"a": {}, "b": with_key}, RELAY | {"groups": ["a", "b"]})
-    with start_old_cluster(file.changed({"router.guard": True, "env_from": [tmp_path / "key.sh"]})) as cluster:
+    with start_unsecured_cluster(file.changed({"router.guard": True, "env_from": [tmp_path / "key.sh"]})) as cluster:
         node = cluster["n0"]
         node.wait_members(a="in", b="in")
         node.upgrade()

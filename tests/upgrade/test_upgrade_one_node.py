@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster_file import STORE, cluster_file, fake_group, free_everywhere
 from tests.support.rank_client import ask, url
 from tests.support.releases import build_checkout
-from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
+from tests.support.revisions import apply_changes, apply_edit, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY, routed_file
 from tests.support.steady_client import SteadyClient
 from tests.support.vllm import read_external_hits
@@ -157,17 +157,3 @@ def test_prefill_and_decode_keep_their_events_requests_and_pending_change():
         assert read_identities(node)["worker"] == identities["worker"]
         assert node.stop() == 0
         assert not node.left()
-
-
-def test_a_revision_with_an_old_key_runs_on_and_the_new_name_restarts_nothing():
-    with start_old_cluster(routed_file({"p": {}}, {"kind": "relay", "group": "p"})) as cluster:
-        node = cluster["n0"]
-        identities = read_identities(node)
-        node.upgrade()
-        node.wait_members(p="in")
-        assert list_pending(node) == []
-        assert "router.groups" in apply_edit(node, "\nnodes:", "\nnodes: # edited", code=2)
-        apply_edit(node, "group: p", "groups: [p]", "--rollout")
-        assert get_target(node, "router")["progress"] == "ready"
-        assert (node.status()["config"]["revision"], list_pending(node)) == (2, [])
-        assert read_identities(node) == identities

@@ -13,7 +13,7 @@ from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.revisions import read_command_line, run_command
 from tests.support.routed_node import VLLM_ROUTER, two_replicas
 from tests.support.steady_client import SteadyClient
-from tests.upgrade.upgraded_node import RELEASE_BEFORE_LAST, list_pending, start_old_cluster
+from tests.upgrade.upgraded_node import start_old_cluster
 from yrnode.fake_vllm.completions import CRASH_MARK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
@@ -81,20 +81,3 @@ async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
         node.upgrade()
         node.wait("reports", lambda: node.component("router")["checks"]["relay"]["run_count"] > 10)
         assert (node.pids()["router"], node.find_events("process-replaced")) == (pid, [])
-
-
-def test_a_relay_and_ranks_that_have_outlived_the_last_upgrade_are_not_restarted():
-    with start_old_cluster(two_replicas(kind="relay"), release=RELEASE_BEFORE_LAST) as cluster:
-        node = cluster["n0"]
-        node.upgrade(to=LAST_RELEASE)
-        node.wait_members(blue="in", green="in")
-        pids = node.pids()
-        with SteadyClient(node.router, stream_tokens=10) as client:
-            node.upgrade()
-            node.wait_ready()
-            # By then, the daemon has read many reports of the relay.
-            enough = client.completed + 100
-            node.wait("requests", lambda: client.completed > enough)
-        client.assert_nothing_lost()
-        assert (node.pids(), list_pending(node)) == (pids, [])
-        assert node.status()["service"]["state"] == "serving"

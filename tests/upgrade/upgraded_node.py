@@ -11,11 +11,10 @@ from tests.incidents.machines import Machine
 from tests.support import routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
-from tests.support.releases import LAST_RELEASE, build_checkout, build_release, use_datasystem
+from tests.support.releases import LAST_RELEASE, VERSION_0_6_0, build_checkout, build_release, use_datasystem
+from tests.support.revisions import run_command
 from tests.support.waiting import scale
 
-RELEASE_BEFORE_LAST = "75924cd1"
-"""0.5.0. Its relays and ranks may still run under the daemons of the last release."""
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
 DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
 
@@ -60,6 +59,18 @@ def start_old_cluster(file, nodes=1, release=LAST_RELEASE, spelled=""):
     finally:
         cluster.print_output()
         cluster.close()
+
+
+@contextlib.contextmanager
+def start_unsecured_cluster(file, nodes=1):
+    """Yield a cluster that 0.6.0 has created, and that has been upgraded to the last release."""
+    with start_old_cluster(file, nodes, VERSION_0_6_0) as cluster:
+        for node in cluster.nodes.values():
+            node.upgrade(to=LAST_RELEASE)
+            if "router" in node.pids():
+                run_command(node, "restart", "router")
+        cluster.wait_ready(240)
+        yield cluster
 
 
 def list_pending(node):

@@ -83,7 +83,6 @@ class PeerRoutes:
 
         app = create_empty_app(self._node, require_node)
         app.router.add_get("/logs", self._get_logs, allow_head=False)
-        # A route of its own, because 0.6.0 would ignore the period and send other lines.
         app.router.add_get("/logs/period", self._get_logs, allow_head=False)
         app.router.add_get("/requests", self._search_requests, allow_head=False)
         app.router.add_post("/requests/cancel", self._search_requests)

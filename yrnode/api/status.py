@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, cast
 from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_timestamp
-from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures
 from yrnode.explain.incidents.groups import list_phases
 from yrnode.explain.incidents.overview import Overview, build_overview, list_unserved_reasons
 from yrnode.explain.incidents.problems import describe_problem
@@ -29,7 +28,7 @@ from yrnode.model.versions import parse_version
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy
 from yrnode.policy.group import prerequisites
-from yrnode.policy.published_health import create_problem, find_component_faults
+from yrnode.policy.published_health import find_component_faults
 from yrnode.policy.ranks.stuck_starts import find_failing_gate
 
 if TYPE_CHECKING:
@@ -70,7 +69,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "unready": reasons,
         **build_cluster_status(overview, snapshot, clock),  # type: ignore[typeddict-item]  # it has no `traffic`
         "config": build_config_status(snapshot),
-        "versions": _build_versions(snapshot, identity.version),
+        "versions": _build_versions(snapshot),
         "shutting_down": snapshot.shutting_down,
         "etcd": _build_etcd(snapshot, clock),
         "components": _build_components(snapshot, clock),
@@ -149,8 +148,6 @@ def _build_write_rejection(rejection: WriteRejection, clock: WallClock) -> Write
 
 def _build_components(snapshot: Snapshot, clock: WallClock) -> dict[str, ComponentJson]:
     faults = find_component_faults(snapshot)
-    for name, cause in detect_hidden_failures(snapshot).items():
-        faults[name] = create_problem(cause, name, snapshot.components[name].since, snapshot)
     return {name: _build_component(c, faults.get(name), snapshot, clock) for name, c in snapshot.components.items()}
 
 
@@ -335,8 +332,6 @@ def _build_drain(drain: DrainStatus, snapshot: Snapshot, clock: WallClock) -> Dr
     }
 
 
-def _build_versions(snapshot: Snapshot, own_version: str) -> VersionsJson:
+def _build_versions(snapshot: Snapshot) -> VersionsJson:
     ordered = sorted(snapshot.cluster.nodes.items(), key=lambda n: (parse_version(n[1].version), n[0]))
-    nodes = group_pairs((node.version, name) for name, node in ordered)
-    # Delete in 0.8.0, except `nodes`: the commands `status` and `deploy` of 0.6.0 fail without the other keys.
-    return {"nodes": nodes, "reached": next(iter(nodes), own_version), "waits_for": [], "postponed": []}
+    return {"nodes": group_pairs((node.version, name) for name, node in ordered)}

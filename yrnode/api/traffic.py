@@ -246,8 +246,7 @@ def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
 
 
 def count_failed_requests(reports: Reports) -> int:
-    # Delete in 0.8.0: the length, for a daemon of 0.6.0, which sends no count.
-    return sum(max(report.failed_count, len(report.failed_requests)) for report in _list_known(reports))
+    return sum(report.failed_count for report in _list_known(reports))
 
 
 def build_failed_requests(reports: Reports) -> list[FailedRequestJson]:

@@ -36,12 +36,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--dry-run", action="store_true", help="show the changes and their effects, but do not apply them"
     )
     parser.add_argument("--rollout", action="store_true", help="then run yrnode rollout")
-    # Delete in 0.8.0.
-    parser.add_argument(
-        "--add-relay",
-        action="store_true",
-        help="apply the current revision again, with the relay that yrnode 0.6.0 left out; only in 0.7.0",
-    )
     add_traffic_options(parser)
     parser.add_argument(
         "--local",
@@ -63,8 +57,6 @@ def run(args: argparse.Namespace) -> int:
     """
     if args.revision and (args.file or args.local):
         raise UsageError("yrnode apply: --revision cannot be combined with FILE or --local")
-    if args.add_relay and (args.file or args.local or args.revision):
-        raise UsageError("yrnode apply: --add-relay cannot be combined with FILE, --revision or --local")
     if args.secure and not args.local:
         local = "or stop all nodes, and run on each: yrnode apply --local --secure"
         raise UsageError(f"yrnode apply: --secure needs a stop of the cluster; run {SECURE_COMMAND}, {local}")
@@ -101,8 +93,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _build_request(args: argparse.Namespace) -> dict[str, Any]:
-    if args.add_relay:
-        return {"add_relay": True}
     if args.revision:
         return {"number": args.revision}
     file = args.file or find_file(args.config)

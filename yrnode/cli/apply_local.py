@@ -10,7 +10,6 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from yrnode import __version__
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json, print_warnings
@@ -57,9 +56,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
             "apply --local: yrnode or its components run on this node; first run: systemctl stop yrnode"
         )
     applied_by = f"{getpass.getuser()} on {renderer.node}"
-    revision = Revision(
-        current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
-    )
+    revision = Revision(current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in)
     revision = replace(revision, is_secured=current.is_secured or args.secure, generated_key=current.generated_key)
     files = RevisionFiles(renderer.state_dir)
     saved = filter(None, map(files.load_text, reversed(files.list_ids())))

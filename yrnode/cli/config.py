@@ -60,8 +60,7 @@ def run(args: argparse.Namespace) -> int:
                 "config diff: this version of yrnode cannot read one of the revisions; see yrnode config show"
             )
         lines = [f"from revision {old} to revision {new}:", *(format_changes(changes) or ["  no value has changed"])]
-        # Delete in 0.8.0: the default, for a daemon of 0.6.0.
-        api_keys = revisions[1].get("api_keys", [])
+        api_keys = revisions[1]["api_keys"]
         lines += [f"  {line}" for line in api_keys]
         result: DiffJson = {"from": old, "to": new, "changes": changes, "api_keys": api_keys}
         print_result(args, result, lines)

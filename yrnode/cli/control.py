@@ -82,8 +82,7 @@ def run(args: argparse.Namespace) -> int:
     if result["drained_groups"]:
         _wait_until_drained(client, result)
     outcome = "accepted; follow it with: yrnode status --watch"
-    # Delete the default in 0.8.0, also in `format_impact`.
-    if result.get("successors"):
+    if result["successors"]:
         _wait_for_successor(client, result)
         if result["successors"] == result["components"]:
             outcome = "the new relay serves, and the previous one finishes its requests"
@@ -165,7 +164,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append(f"first waits up to {limit} for the unfinished requests of {', '.join(drained)}")
     elif count := impact["unfinished_requests"]:
         notes.append(f"may abort {describe_unfinished(count)}; --drain waits for them")
-    elif impact.get("successors") and not impact["ranks"]:
+    elif impact["successors"] and not impact["ranks"]:
         notes.append("a new relay starts first, and the previous one gets the time of --drain for its requests")
     elif verb in ("stop", "restart") and impact["router_hands_over"] and not impact["ranks"]:
         notes.append("the router first finishes its requests, and another one gets the new ones")
@@ -175,7 +174,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
     notes += impact["cache_notes"]
     notes += impact["revision_notes"]
-    notes += impact.get("check_notes", [])  # Delete the default in 0.8.0
+    notes += impact["check_notes"]
     notes += impact["obstacles"]
     return [*lines, *(f"  {note}" for note in notes)]
 

@@ -78,7 +78,7 @@ def _build_words(args: argparse.Namespace, argv: Sequence[str], file: ClusterFil
     if args.verb == "apply" and args.file:
         # A file that is missing here must not be taken from the node.
         read_cluster_file(args.file)
-    elif args.verb == "apply" and not (args.revision or args.add_relay):
+    elif args.verb == "apply" and not args.revision:
         path = str(file.path)
         words.insert(1, os.path.abspath(path) if path.startswith("-") else path)
     return words

@@ -20,7 +20,7 @@ from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable, l
 from yrnode.cli.configured_secrets import list_configured_secrets
 from yrnode.cli.log_follower import LogFollower
 from yrnode.cli.log_period import LogPart, read_all_lines, read_last_lines, select_period
-from yrnode.cli.peer_client import PeerClient, PeerError, PeerRejection, PeerTooOld
+from yrnode.cli.peer_client import PeerClient, PeerRejection
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
@@ -121,8 +121,6 @@ def _print_remote_lines(args: argparse.Namespace, cluster: Cluster, node: str) -
         path = "/logs/period" if period else "/logs"
         try:
             yield from (str(entry.get("line")) for entry in client.stream(node, path, name=args.name, **options))
-        except PeerTooOld:  # Delete in 0.8.0
-            raise PeerError(node, "its yrnode is too old for --since and --until; use -n, or upgrade it") from None
         except PeerRejection as e:
             raise UsageError(str(e)) from None
 

@@ -38,10 +38,6 @@ class PeerRejection(PeerError):
     """The request names something that the node does not have."""
 
 
-class PeerTooOld(PeerError):
-    """The yrnode of the node does not have the route."""
-
-
 class PeerClient:
     """Sends requests to the daemons of other nodes. Raises UsageError without usable certificates.
 
@@ -115,7 +111,7 @@ class PeerClient:
             responder = f"the yrnode of {name}" if name else "a program other than yrnode"
             raise PeerError(node, f"{responder} responds on its api.peer_port; check the node's address and port")
         if response.status == 404:
-            raise PeerTooOld(node, "its yrnode is too old for this request; run the command there")
+            raise PeerError(node, "its yrnode is too old for this request; run the command there")
         if response.status != 200:
             error = str(json.loads(read_response(response)).get("error"))
             raise (PeerRejection if response.status == 400 else PeerError)(node, error)

@@ -166,7 +166,6 @@ def _read_with_applied_reading(args: argparse.Namespace) -> ClusterFile:
         return read or found
     except (OSError, UsageError):
         # This host is no node of the cluster, or the user cannot read its state.
-        found.reject_relay_errors()
         return replace(found, cluster=secure_cluster(found.cluster, found.path.absolute().parent))
 
 

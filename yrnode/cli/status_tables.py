@@ -63,8 +63,7 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     yield build_relay_table(traffic["relays"])
     if busiest := traffic.get("busiest_client"):
         yield StatusTable(("busiest client", "open requests"), [(busiest["client"], busiest["requests"])])
-    # Delete in 0.8.0: the default, for a daemon of 0.6.0.
-    logs = {f"the clients of {node}": reason for node, reason in traffic.get("missing_logs", {}).items()}
+    logs = {f"the clients of {node}": reason for node, reason in traffic["missing_logs"].items()}
     by_reason = group_pairs((reason, name) for name, reason in (traffic["missing_nodes"] | logs).items())
     yield StatusTable(("not counted", "reason"), [(shorten_names(nodes), why) for why, nodes in by_reason.items()])
 

@@ -3,15 +3,14 @@
 import os
 import stat
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
-from yrnode.config import bare_router, characters
+from yrnode.config import characters
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently, decode_text
 from yrnode.config.documented_rules import find_broken_rules
@@ -27,6 +26,8 @@ from yrnode.config.paths import find_file
 from yrnode.config.readings import convert_document
 from yrnode.config.redacted_values import find_redacted_values, reject_redacted_values
 from yrnode.config.renamed_keys import reject_renamed_keys
+from yrnode.config.router import omits_relay
+from yrnode.config.router_problems import find_relay_namesakes
 from yrnode.config.served_models import find_name_differences, find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.unquotable_names import find_unquotable_names
@@ -45,20 +46,13 @@ class ClusterFile:
     text: str
     reading: str = FIRST_READING
     warnings: tuple[str, ...] = ()
-    # Delete in 0.8.0, when the parser can raise them.
-    relay_errors: tuple[str, ...] = ()
-    """Why the text is valid only if 0.6.0 has stored it. Most commands cannot know that, and only need its nodes."""
 
     @property
     def is_read_alike(self) -> bool:
         """Whether it makes no difference if the text is that of a revision."""
         router = self.cluster.router
         may_be_open = router is not None and router.is_guarded_by_default
-        return self.reading == FIRST_READING and not self.relay_errors and not may_be_open
-
-    def reject_relay_errors(self) -> None:
-        if self.relay_errors:
-            raise UsageError(*self.relay_errors)
+        return self.reading == FIRST_READING and not may_be_open
 
 
 def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFile:
@@ -116,17 +110,12 @@ def build_cluster_file(
     is_stored = stored_reading is not None
     written = normalize_spellings(document)
     converted = convert_document(written, stored_reading or READINGS[-1])
-    build = partial(_validate_values, base=base, reading=converted.reading, is_stored=is_stored)
-    is_bare = bare_router.was_bare(written)
-    cluster = None
-    relay_errors: tuple[str, ...] = ()
-    # Delete in 0.8.0: all but the choice of `RELAY_READING`.
-    if is_bare and stored_reading in (None, RELAY_READING):
-        reading = RELAY_READING
-        cluster, relay_errors = bare_router.add_relay(converted.document, build, is_stored=is_stored)
-    if cluster is None:
-        reading = converted.reading
-        cluster = build(converted.document, is_bare=is_bare)
+    values = converted.document
+    reading = converted.reading
+    if omits_relay(written.data):
+        reading = RELAY_READING if stored_reading in (None, RELAY_READING) else reading
+        values = _remove_relay_switch(values) if is_stored else values
+    cluster = _validate_values(values, base, converted.reading, is_stored)
     problems = [
         *find_redacted_values(written),
         *converted.guesses,
@@ -141,7 +130,13 @@ def build_cluster_file(
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
-    return ClusterFile(Path(document.file), cluster, text, reading, warnings, relay_errors)
+    return ClusterFile(Path(document.file), cluster, text, reading, warnings)
+
+
+def _remove_relay_switch(document: Document) -> Document:
+    """Remove `relay: false`, which only a stored revision may have."""
+    router = {key: value for key, value in document.data["router"].items() if key != "relay"}
+    return replace(document, data={**document.data, "router": router})
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:
@@ -168,13 +163,13 @@ def parse_leniently(file: str) -> Any:
         return {}
 
 
-def _validate_values(document: Document, base: Path, reading: str, is_stored: bool, is_bare: bool = False) -> Cluster:
+def _validate_values(document: Document, base: Path, reading: str, is_stored: bool) -> Cluster:
     """Build the cluster, or raise UsageError.
 
     If a typing error is in the line of a problem or in the next one, the problems are probably its effects.
     """
     try:
-        return _build_cluster(document, {"base": base, "reading": reading, "is_router_bare": is_bare}, is_stored)
+        return _build_cluster(document, {"base": base, "reading": reading}, is_stored)
     except UsageError as error:
         numbers = {int(line.removeprefix(f"{document.file}:").partition(":")[0]) for line in error.lines}
         slips = [slip for number, slip in document.slips.items() if numbers & {number, number - 1}]
@@ -195,8 +190,8 @@ def _build_cluster(document: Document, context: Mapping[str, object], is_stored:
         raise AboveLimit(document.format_problem(*exceeded))
     cluster = choose_router_port(cluster)
     # Earlier releases have accepted such names, so a revision may have them.
-    unquotable = () if is_stored else find_unquotable_names(cluster)
-    problems = sorted([*find_problems(cluster), *unquotable], key=lambda problem: document.line(problem[0]))
+    names = () if is_stored else (*find_unquotable_names(cluster), *find_relay_namesakes(cluster))
+    problems = sorted([*find_problems(cluster), *names], key=lambda problem: document.line(problem[0]))
     if problems:
         raise UsageError(*dict.fromkeys(document.format_problem(*problem) for problem in problems))
     return cluster

@@ -80,8 +80,11 @@ def _check_relay(cluster: Cluster, router: Router, relay: Relay) -> Iterator[Key
         yield ("router", "args", "port"), "the relay would not find the router; set router.relay.router_port"
     if relay.max_body > relay.max_bytes:
         yield path, "max_body is larger than max_bytes; use a smaller max_body"
-    if RELAY in cluster.groups or RELAY in cluster.nodes:
-        yield path, f"a group or a node has the name {RELAY}; rename it"
+
+
+def find_relay_namesakes(cluster: Cluster) -> Iterator[KeyProblem]:
+    if cluster.router and cluster.router.relay and (RELAY in cluster.groups or RELAY in cluster.nodes):
+        yield ("router", "relay"), f"a group or a node has the name {RELAY}; rename it"
 
 
 def _locate_groups(router: Router) -> dict[KeyPath, str]:

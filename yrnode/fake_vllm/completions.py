@@ -68,16 +68,14 @@ class MeteredOutputs:
 
     def attach_meter(self, request: web.Request, journal: Any) -> None:
         """Begin to count, if a relay has sent the request."""
-        # Delete in 0.8.0: the suppression, for the middleware that a daemon of 0.6.0 gives to this server.
-        with contextlib.suppress(ModuleNotFoundError):
-            module = import_module(f"{RESUMPTION}.token_meter")
-            if module.marks.USAGE_HEADER in request.headers:
-                self._header = module.marks.USAGE_HEADER
-            if self._header or journal:
-                self._meter = module.TokenMeter()
-            if journal:
-                journal.meter = self._meter
-                self._has_field = journal.asks_for_usage_field
+        module = import_module(f"{RESUMPTION}.token_meter")
+        if module.marks.USAGE_HEADER in request.headers:
+            self._header = module.marks.USAGE_HEADER
+        if self._header or journal:
+            self._meter = module.TokenMeter()
+        if journal:
+            journal.meter = self._meter
+            self._has_field = journal.asks_for_usage_field
 
     async def read(self) -> tuple[str, str | None]:
         text, reason = await read_output(self._pending)

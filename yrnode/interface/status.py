@@ -247,10 +247,6 @@ class FailedTaskJson(TypedDict):
 
 class VersionsJson(TypedDict):
     nodes: Annotated[dict[str, list[str]], Doc("the registered nodes, keyed by version, the lowest version first")]
-    # Delete in 0.8.0: the commands `status` and `deploy` of 0.6.0 fail without these three keys.
-    reached: Annotated[str, Doc("only for the commands of 0.6.0: the lowest version in `nodes`")]
-    waits_for: Annotated[list[str], Doc("only for the commands of 0.6.0: always empty")]
-    postponed: Annotated[list[str], Doc("only for the commands of 0.6.0: always empty")]
 
 
 class StatusJson(ClusterStatusJson):

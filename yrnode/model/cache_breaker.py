@@ -33,10 +33,3 @@ class BreakerReport:
     redacted."""
     defect: str = ""
     """Why the plug-in, although vLLM has loaded it, cannot protect this rank."""
-    hides_failed_loads: bool = False
-    """Whether vLLM computes on the blocks of a failed load, as with a hybrid model.
-
-    Delete in 0.8.0, with the next field and their users: only a rank that 0.6.0 has started reports them.
-    """
-    has_hidden_failure: bool = False
-    """Whether that has happened, so that the rank may give wrong responses until it restarts."""

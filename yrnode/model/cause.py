@@ -80,7 +80,7 @@ class Reason(OpenEnum):
     NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
     ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
     RESOURCE_LOW = "resource-low"  # open files, memory, disk space or another resource is nearly used up
-    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed, or has used a failed cache load
+    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed
     HOST_FAULT = "host-fault"  # a component cannot start, and a check of the host has found a possible cause
     HOST_CHANGED = "host-changed"  # a periodic check of the host has found what will end or prevent the service
     DEGRADED = "degraded"  # yrnode has dropped something, or fails to do something again and again
@@ -103,7 +103,6 @@ class Reason(OpenEnum):
     KEY_COLLISION = "key-collision"  # a rank may load the cached blocks of a group with another model or settings
     POOR_RESPONSES = "poor-responses"  # far more responses of a replica are empty, short or broken than of its equals
     REJECTING_REPLICA = "rejecting-replica"  # it rejects requests that a replica with equal settings accepts
-    NO_RELAY = "no-relay"  # a router still runs without the relay, as yrnode 0.6.0 has stored it
     REFUSED_SETTINGS = "refused-settings"  # a file that has served has settings that a first start would refuse
     UNPROTECTED = "unprotected"  # a running rank lacks a plug-in's protection against wrong responses
     CACHE_KEYS = "cache-keys"  # a worker runs without its access keys, or a client with other ones

@@ -18,9 +18,6 @@ from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, trunca
 from yrnode.model.revision import RolloutState
 from yrnode.model.start_history import StartHistory
 
-STARTED_AS = "0.6.0"
-"""Delete in 0.8.0. Without it in the record, a daemon of 0.6.0 starts its ranks with the commands of 0.1.0."""
-
 
 class GroupKind(str, Enum):
     SERVING = "serving"  # ranks: if one fails, all restart
@@ -74,8 +71,6 @@ class GroupRecord:
     """The open incident, which stays until the group serves again."""
     recovery: EngineRecovery = field(default_factory=EngineRecovery)
     """The recovery of a running generation inside its engines."""
-    started_as: Name = ""
-    """Delete in 0.8.0, with `STARTED_AS`. Only daemons of 0.6.0 read it."""
     left_blocks: tuple[BlockKind, ...] = ()
     """What its earlier generations may have left in the external cache."""
     longest_start_s: Delay = 0.0
@@ -107,7 +102,6 @@ class GroupRecord:
             written_at=0.0,
             began_at=None,
             recovery=EngineRecovery(),
-            started_as="",
             started_at=0.0,
         )
 

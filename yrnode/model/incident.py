@@ -150,16 +150,14 @@ class NodeHealth:
     shutting_down: bool = False
     groups_without_breaker: tuple[Name, ...] = ()
     """The groups whose ranks on this node use the workers without a circuit breaker."""
-    groups_hiding_failed_loads: tuple[Name, ...] = ()
-    """The groups whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
     groups_sharing_cache: tuple[Name, ...] = ()
     """The groups whose ranks on this node cannot give each API key its own prefix cache, although they should."""
     rejecting_settings: tuple[RejectingSettings, ...] = ()
     """The settings for which replicas have rejected requests of this node's relay."""
     runs_rollout: bool = False
     """`yrnode rollout` is running on this node."""
-    faults: NodeFaults | None = NodeFaults()
-    """The faults that decisions read, with `read_faults`. Delete in 0.8.0: None, which only 0.6.0 publishes."""
+    faults: NodeFaults = NodeFaults()
+    """The faults that decisions read."""
 
 
 @dataclass(frozen=True)

@@ -17,8 +17,6 @@ from yrnode.model.limits import Name, Text, WallTime, truncate_fields
 MAX_VALID_KEYS = 5000
 MAX_NAME_LENGTH = 64
 _PUNCTUATION = "._@-"
-OUTDATED_RELAY = "outdated"
-"""Stands for the digest of a relay that cannot accept named keys. Delete in 0.8.0."""
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ class Protection(Enum):
     OWN_KEYS = "cache keys that identify its model"
     FAILED_LOADS = "the handling of failed cache loads"
     FAILED_TRANSFERS = "the check of KV transfers"
-    SLIDING_WINDOW = "the fix for MooncakeConnectorV1 with a hybrid model"
 
 
 @dataclass(frozen=True)

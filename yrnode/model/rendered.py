@@ -60,9 +60,6 @@ class RenderedRevision:
     """Every host in the network can write to etcd, and the file does not state that this is intended."""
     is_entry_open: bool = False
     """The router's entry is open to lock out no client, and the file does not state that this is intended."""
-    # Delete in 0.8.0.
-    has_bare_router: bool = False
-    """The router lacks the relay, because yrnode 0.6.0 has stored the revision (`config/bare_router.py`)."""
     has_bare_proxy: bool = False
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""

@@ -22,7 +22,8 @@ FIRST_READING = "0.1.0"
 SECOND_READING = "0.2.0"
 THIRD_READING = "0.3.0"
 RELAY_READING = "0.7.0"
-"""The reading of a text whose router gets a relay that the text does not name. It includes the other ones."""
+"""The reading of a text whose router gets a relay that the text does not name. It includes the other ones.
+With an earlier one, the router has run without a relay, and gets one that leaves its entry open."""
 READINGS = (FIRST_READING, SECOND_READING, THIRD_READING, RELAY_READING)
 """The rules by which a text becomes values, oldest first. Each is named after the release that introduced it."""
 _ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")
@@ -31,9 +32,9 @@ _ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")
 @dataclass(frozen=True)
 class Revision:
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
-    `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
+    `replacements`: how many replacements of nodes the text includes.
     `reading`: the first one that gives the text the meaning with which it was applied (`config/readings.py`).
-    `guards_entry`: the default of `router.guard` for this text. New text that relies on the default has true.
+    `guards_entry`: the default of `router.guard` for this text. It is true for new text.
     `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0.
     `is_secured`: the cluster has certificates for etcd and keys for the worker by default. It is true in the first
     revision of a cluster that 0.7.0 or later creates, or from `--secure` on. Every later revision inherits it.
@@ -45,8 +46,6 @@ class Revision:
     applied_by: Text = ""
     applied_at: WallTime = 0.0
     scripts_changed_in: Count = 0
-    # Delete in 0.8.0: only a daemon of 0.6.0 reads it, to choose the defaults of its settings.
-    version: Name = "0.1.0"
     replacements: Count = 0
     reading: Name = FIRST_READING
     guards_entry: bool = False

@@ -1,7 +1,7 @@
 """Read the reasons and event types that releases up to 0.6.0 have stored beside a substitute.
 
 They wrote a name that 0.1.0 knew into `reason`, and the real one into `exact_reason`. Such values have the present
-format, and a daemon of 0.6.0 still writes them during an upgrade, so a migration cannot replace this.
+format, so no migration has rewritten them.
 """
 
 from typing import Any

@@ -160,8 +160,6 @@ class FailedRequest:
     code: str
     rank: str
     duration_s: float
-    is_error: bool = False
-    """Delete in 0.8.0: only a daemon of 0.6.0 reads it."""
 
 
 @dataclass(frozen=True)

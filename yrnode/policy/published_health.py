@@ -72,7 +72,6 @@ def build_health(facts: Facts) -> NodeHealth:
         shutting_down=facts.shutting_down,
         runs_rollout=facts.now < facts.runs_rollout_until,
         groups_without_breaker=cache_users.list_own_groups_without_breaker(facts),
-        groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(facts),
         groups_sharing_cache=tuple(sorted(find_sharing_ranks(facts))),
         unreachable_replicas=_list_unreachable_replicas(set(routed or ()), facts),
     )

@@ -10,18 +10,15 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from yrnode.config import layout
 from yrnode.config.arguments import list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.references import REFERENCE
-from yrnode.process import instance_token
 from yrnode.process.lock import is_node_locked
 from yrnode.programs.base.spec.host import KeyOrigin
-from yrnode.programs.known_secrets import read_environment
-from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE, list_rank_keys
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.store.saved_file import SavedFile
 
 FILE = "rank-keys"
@@ -101,31 +98,9 @@ def save_keys(cluster: Cluster, state_dir: Path, caller_env: Mapping[str, str], 
     """Save the keys with which the daemon has loaded a revision. A failure is reported as that of any saved file."""
     keys = load_node_keys(cluster, state_dir, caller_env, is_daemon=True).add_variables(origin.variables)
     file = SavedFile(state_dir / FILE, SavedKeys)
-    # Delete in 0.8.0: the file without keys, which tells `add_running_keys` that the upgrade is over.
-    if keys != (file.load() or (SavedKeys() if cluster.is_secured else None)):
+    if keys != (file.load() or SavedKeys()):
         with contextlib.suppress(OSError):
             file.write(keys)
-
-
-def add_running_keys(keys: NodeKeys, node: str, env: Mapping[str, str]) -> NodeKeys:
-    """Add the variables of a running rank that would get no key from `env`. Delete in 0.8.0: 0.6.0 saved none.
-
-    This is only for the first start after the upgrade. Later, a rank may have the key of another revision.
-    """
-    cluster = keys.cluster
-    if cluster.is_secured or not cluster.env_from:
-        return keys
-    for server in layout.list_node_servers(cluster, node):
-        state_dir = layout.get_node_directories(cluster, node).state_dir
-        if os.path.exists(state_dir / FILE):
-            break
-        if list_rank_keys(cluster, cluster.groups[server.group], env, server):
-            continue
-        running = instance_token.scan_marked_processes(f"{cluster.cluster}/{node}/{server.name}/", state_dir)
-        for process in (process for processes in running.values() for process in processes):
-            if (variables := read_environment(process.pid)).get(API_KEY_VARIABLE):
-                return replace(keys, saved=keys.add_variables(keys.find_origin(variables).variables))
-    return keys
 
 
 def _list_key_variables(cluster: Cluster) -> list[str]:

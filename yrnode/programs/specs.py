@@ -22,7 +22,7 @@ from yrnode.programs.base.spec.host import Host, KeyOrigin
 from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
-from yrnode.programs.saved_keys import NodeKeys, SavedKeys, add_running_keys, load_node_keys
+from yrnode.programs.saved_keys import NodeKeys, SavedKeys, load_node_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.util import threads
 
@@ -48,7 +48,7 @@ def create_hosts(
     env = environment.filter_environment(caller_env, engine=True)
     sources = cluster.env_from if scripts is None else scripts
     keys = _load_keys_for_command(cluster, nodes[0], caller_env)
-    engine_env, origin = evaluate_engine_env(keys, nodes[0], sources, env)
+    engine_env, origin = evaluate_engine_env(keys, sources, env)
     skipped = [name for name, _ in list_commands([entry for entry in cluster.env_from if entry not in sources])]
     cluster = select_release(cluster, caller_env)
     copied = find_copied_datasystem(cluster, caller_env)
@@ -68,7 +68,7 @@ def _load_keys_for_command(cluster: Cluster, node: str, caller_env: Mapping[str,
 
 
 def evaluate_engine_env(
-    keys: NodeKeys, node: str, sources: Sequence[EnvSource], env: Mapping[str, str]
+    keys: NodeKeys, sources: Sequence[EnvSource], env: Mapping[str, str]
 ) -> tuple[dict[str, str], KeyOrigin]:
     """Return the environment after these entries of `env_from`, and how it has got its API key.
 
@@ -76,7 +76,7 @@ def evaluate_engine_env(
     """
     cluster = keys.cluster
     engine_env = evaluate_sources(sources, cluster.bin.vllm, keys.add_daemon_key(env))
-    origin = add_running_keys(keys, node, engine_env).find_origin(engine_env)
+    origin = keys.find_origin(engine_env)
     engine_env |= origin.variables
     if cluster.generated_key and not engine_env.get(API_KEY_VARIABLE):
         engine_env[API_KEY_VARIABLE] = cluster.generated_key

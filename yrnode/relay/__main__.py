@@ -174,9 +174,7 @@ def main(settings: RelaySettings) -> int:
 
 def _read_settings() -> RelaySettings:
     settings = RelaySettings(**json.loads(sys.argv[1]))
-    own = replace(settings, instance=os.environ.get("YRNODE_INSTANCE", "").rpartition("/")[2])
-    # Delete in 0.8.0: a daemon of 0.6.0 creates no directory for the instance, and looks into `run_dir`.
-    return own if own.socket_dir.is_dir() else settings
+    return replace(settings, instance=os.environ.get("YRNODE_INSTANCE", "").rpartition("/")[2])
 
 
 if __name__ == "__main__":

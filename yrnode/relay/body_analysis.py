@@ -42,7 +42,6 @@ class BodyAnalysis(Struct, frozen=True):
     may_repeat: bool
     is_stream: bool
     max_tokens: int | None
-    has_bad_words: bool
     asks_for_usage_field: bool
     kept_bytes: int
     ending: bytes
@@ -115,7 +114,6 @@ def analyze_body(
         may_repeat=may_repeat,
         is_stream=is_stream,
         max_tokens=read_max_tokens(fields),
-        has_bad_words=bool(fields.get("bad_words")),
         asks_for_usage_field=asks_for_usage_field,
         kept_bytes=kept_bytes,
         ending=ending,

@@ -161,7 +161,7 @@ class RelayContext:
         self.latencies = LatencyTotals()
         self.usage = UsageTotals()
 
-    def build_report(self) -> RelayReport:
+    def build_report(self, keys_digest: str, replacements: int) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
         waiting = sum(map(len, self.waiting.values()))
         return {
@@ -181,6 +181,8 @@ class RelayContext:
             "running": describe_running(self.running),
             "latencies": self.latencies.build_report(),
             "usage": self.usage.build_report(),
+            "keys_digest": keys_digest,
+            "replacements": replacements,
         }
 
 

@@ -51,7 +51,7 @@ class KeyRing:
             self.groups = answering
             self._file_keys = _identify_keys(answering.values())
         self.has_outdated_router = rules["has_outdated_router"]
-        self.shares_cache = rules.get("shares_cache", False)
+        self.shares_cache = rules["shares_cache"]
 
     @property
     def has_just_changed(self) -> bool:

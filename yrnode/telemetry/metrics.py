@@ -133,10 +133,9 @@ class Metrics:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
         gauges.set_cache(self.cache_history, snapshot)
-        # Delete in 0.8.0: the defaults, for a relay of an earlier release.
-        latencies = (report["latencies"] for report in self._relay_reports if "latencies" in report)
+        latencies = (report["latencies"] for report in self._relay_reports)
         gauges.set_latencies([histogram for each in latencies for histogram in each["histograms"]])
-        gauges.set_usage(join_rows([report.get("usage", ()) for report in self._relay_reports]))
+        gauges.set_usage(join_rows([report["usage"] for report in self._relay_reports]))
         return [*self._registry.collect(), *gauges.list_families(), *self._collect_others(self._node, snapshot)]
 
     def _forget_removed_targets(self, snapshot: Snapshot) -> None:

@@ -11,7 +11,7 @@ import pytest_asyncio
 from tests.support.earlier_stack import DATA, PAUSE_REASON, SAVED_RELEASES
 from tests.support.etcd import start_etcd
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_7_0
 from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.compat.migration.records import convert_group_record
 from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
@@ -68,7 +68,8 @@ async def test_every_key_of_a_release_opens(store, values):
     assert state.invalid_values == {}
     assert state.etcd_data_id == (values.get("store") or values["data-id"])
     states = {name: (stored.record.generation, stored.record.state) for name, stored in state.records.items()}
-    assert states == {"cache": (1, "running"), "serve": (2, "running"), "spare": (2, "stopping")}
+    spare = 3 if values is SAVED[VERSION_0_7_0] else 2
+    assert states == {"cache": (1, "running"), "serve": (2, "running"), "spare": (spare, "stopping")}
     assert state.operator_requests["serve"].paused
     assert PAUSE_REASON in state.operator_requests["serve"].reason
     assert not state.operator_requests["spare"].should_run

@@ -13,7 +13,7 @@ from tests.support.earlier_stack import DATA, PAUSE_REASON, SAVED_RELEASES
 from tests.support.killed_migration import create_owner
 from tests.support.node import BIN
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_7_0
 from tests.support.waiting import scale
 from yrnode.compat.migration import event_log, records
 from yrnode.compat.migration.state_dir import migrate_state_dir
@@ -83,7 +83,8 @@ def test_everything_of_a_release_opens(tmp_path, commit, caplog):
     assert not requests["spare"].should_run
     found = {name: load_group(persisted, name).record for name in ("cache", "serve", "spare")}
     states = {name: (record.generation, record.state) for name, record in found.items()}
-    assert states == {"cache": (1, "running"), "serve": (2, "running"), "spare": (2, "stopping")}
+    spare = 3 if commit == VERSION_0_7_0 else 2
+    assert states == {"cache": (1, "running"), "serve": (2, "running"), "spare": (spare, "stopping")}
     keys = json.loads((DATA / commit / "etcd.json").read_text())
     data_id = keys.get("store") or keys["data-id"]
     assert persisted.load_etcd_data()[0] in (data_id, "")

@@ -6,14 +6,16 @@ import shutil
 import pytest
 
 from tests.support.earlier_stack import DATA
-from tests.support.releases import FORMAT_2, VERSION_0_6_0
+from tests.support.releases import FORMAT_2, VERSION_0_6_0, VERSION_0_7_0
 from yrnode.features.availability.downtimes import LastRecord
 from yrnode.model.availability import History
+from yrnode.model.cache_keys import decode_cache_keys
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.escalation import Escalation
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.group import GroupRecord
+from yrnode.model.named_key import NamedKey
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.node import persisted_state
 from yrnode.node.reporting.good_starts import GoodStartsByName
@@ -33,6 +35,7 @@ FILE_TYPES = {
     "etcd-member.json": SavedMembership,
     "good-starts.json": GoodStartsByName,
     "groups": persisted_state._SavedGroup,
+    "named-keys.json": persisted_state._SavedKeys,
     "operator-requests.json": persisted_state._SavedRequests,
     "rank-starts.json": StartsByRank,
     "remedies.json": Escalation,
@@ -41,12 +44,13 @@ FILE_TYPES = {
     "router-backends.json": persisted_state._SavedBackends,
     "start-times.json": dict[str, SavedStarts],
 }
-KEY_TYPES = {"config": CurrentRevision, "groups": GroupRecord, "requests": OperatorRequest}
+KEY_TYPES = {"config": CurrentRevision, "groups": GroupRecord, "named-keys": NamedKey, "requests": OperatorRequest}
 OTHER_FILES = {"cluster-version.json", "events.jsonl", "format.json"}
-OTHER_KEYS = {"data-id", "probe", "version"}
+OTHER_KEYS = {"cache-keys", "data-id", "probe", "version"}
 """The cluster's version has no reader any more. The other ones are no records, and have their own tests."""
-DROPPED_FIELDS = {"format", "mod_revision"}
-releases = pytest.mark.parametrize("commit", [FORMAT_2, VERSION_0_6_0])
+DROPPED_FIELDS = {"format", "mod_revision", "started_as", "version"}
+"""Only daemons of 0.6.0 have read the last two."""
+releases = pytest.mark.parametrize("commit", [FORMAT_2, VERSION_0_6_0, VERSION_0_7_0])
 
 
 def list_values(data, path=()):
@@ -93,15 +97,30 @@ def test_a_reason_beside_its_substitute_counts():
     assert in_etcd.cause.reason is on_disk.cause.reason is Reason.MODEL_COLLAPSED
 
 
-@pytest.fixture
-def library(tmp_path):
-    """What a daemon starts with on the saved node of 0.6.0. Its cluster file still has the old keys too."""
-    shutil.copytree(DATA / VERSION_0_6_0, tmp_path, dirs_exist_ok=True)
+def open_library(commit, tmp_path):
+    """Return what a daemon starts with on the saved node."""
+    shutil.copytree(DATA / commit, tmp_path, dirs_exist_ok=True)
     (tmp_path / "cluster.yaml").chmod(0o600)
     saved = tmp_path / "state/revisions.json"
     saved.write_text(saved.read_text().replace("/srv/yrnode", str(tmp_path)))
     local = find_local_config(str(tmp_path / "cluster.yaml"), None)
     return create_library(local, load_revisions(local), KnownSecrets())
+
+
+@pytest.fixture
+def library(tmp_path):
+    """The cluster file of this node still has the old keys too."""
+    return open_library(VERSION_0_6_0, tmp_path)
+
+
+def test_the_keys_and_the_guarded_entry_of_0_7_0_stay(tmp_path):
+    current = open_library(VERSION_0_7_0, tmp_path).current
+    assert (current.revision.number, current.revision.reading, current.error) == (2, "0.7.0", "")
+    assert current.engine_env["VLLM_API_KEY"] == current.revision.generated_key
+    assert not current.cluster.router.is_open
+    named = persisted_state.PersistedState(tmp_path / "state").load_named_keys()
+    assert {key.name: key.is_revoked for key in named.by_hash.values()} == {"team": False, "former": True}
+    assert decode_cache_keys(json.loads((DATA / VERSION_0_7_0 / "etcd.json").read_text())["cache-keys"].encode())
 
 
 def test_the_revisions_with_old_keys_open(library):

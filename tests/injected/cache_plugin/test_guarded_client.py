@@ -220,14 +220,6 @@ def test_without_the_breaker_copies_are_split_and_an_error_fails_only_its_own_ca
     assert all(worker.lookup())
 
 
-def test_the_hidden_failure_of_a_rank_of_the_previous_release_is_still_read(tmp_path):
-    slot = Worker(tmp_path, 0).state.own
-    assert not read_state_files(tmp_path).hides_failed_loads
-    slot.hides_failed_loads = slot.has_hidden_failure = True
-    report = read_state_files(tmp_path)
-    assert (report.hides_failed_loads, report.has_hidden_failure) == (True, True)
-
-
 def test_a_disabled_cache_is_reported_as_an_open_breaker_with_its_reason(tmp_path):
     worker = Worker(tmp_path, 0)
     worker.state.disable_cache("unknown release")

@@ -96,12 +96,6 @@ async def test_prompts_with_the_same_tokens_get_their_own_blocks_in_any_order(st
     assert [choice["text"] for choice in answer["choices"]] == ["cat", "dog"] * 2
 
 
-async def test_handoffs_without_an_index_are_taken_in_their_order(stages):
-    stages.prefill.package.prefill.Handoff = lambda index, **fields: fields
-    _, answer = await stages.post(prompt=[{"image": "cat"}, {"image": "dog"}])
-    assert [choice["text"] for choice in answer["choices"]] == ["cat", "dog"]
-
-
 async def test_no_path_or_header_brings_an_ordinary_prompt_to_decode(stages):
     for path in ("/v1/completions?probe=yrnode", "/v1/%63ompletions", "/a/route/of/a/plug-in"):
         _, answer = await stages.post(path, {"x-yrnode-stage": "prefill"}, prompt="text")
@@ -178,7 +172,7 @@ async def test_prefill_gets_its_own_key_which_admits_no_client(stages):
         for rank in (stages.prefill, stages.decode)
     )
     rules = {"has_outdated_router": False, "health_path": "", "further_paths": [], "node_secrets": []}
-    rules |= {"test_sources": [], "gateways": []}
+    rules |= {"test_sources": [], "gateways": [], "shares_cache": False}
     for is_guarded in (True, False):
         await stages.relay.publish(
             access={"is_guarded": is_guarded, "groups": decode, "prefill_groups": prefill, **rules}

@@ -3,13 +3,7 @@
 from dataclasses import dataclass, field
 
 import pytest
-from aiohttp import web
 
-from tests.relay.test_relay import SERVING
-from tests.support.marked_streams import answer_request
-from tests.support.relay import relay_before
-from tests.support.streams import TEXT
-from yrnode.injected.middleware import switch
 from yrnode.injected.middleware.journal import StreamJournal
 from yrnode.injected.middleware.replay import Replay
 
@@ -69,18 +63,3 @@ def test_a_rank_refuses_such_a_stream_that_an_earlier_release_has_begun():
     assert check_params(earlier, bad_words=["a b"]).mark(b"data: {}").startswith(b": yr1 refuse ")
     # Prefill computes the prompt without marks, and leaves the decision to decode.
     assert not check_params(earlier, is_marked=False, bad_words=["a b"]).refusal
-
-
-@pytest.mark.parametrize(("bad_words", "text", "code"), [([], "abcd", None), (["bc"], "ab", "stream_lost")])
-async def test_the_relay_does_not_resume_bad_words_at_a_rank_that_would(bad_words, text, code, monkeypatch):
-    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 0))
-    failures = [2]
-
-    async def rank(request):
-        events = answer_request(TEXT, await request.json(), "abcd", failures.pop() if failures else None)
-        return web.Response(body=events, content_type="text/event-stream")
-
-    async with relay_before(rank) as relay:
-        await relay.publish(**SERVING)
-        answer = await relay.stream(model="tiny", bad_words=bad_words)
-    assert (answer.parts["text"], answer.error and answer.error["code"]) == (text, code)

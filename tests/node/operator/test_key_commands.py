@@ -11,11 +11,10 @@ import pytest
 from tests.node.revisions.test_stored_texts import BARE, COMMAND, KEY, StoredNode, store
 from tests.support.cluster_file import REMOVED
 from tests.support.commands import call_yrnode
-from yrnode import __version__
-from yrnode.model.cluster import NodeRegistration
-from yrnode.model.errors import RequestRejected, UsageError
+from tests.support.request_records import create_report
+from yrnode.model.errors import UsageError
 from yrnode.model.identity import Requester
-from yrnode.model.named_key import MAX_VALID_KEYS, OUTDATED_RELAY, NamedKey, NamedKeys, normalize_name, validate_name
+from yrnode.model.named_key import MAX_VALID_KEYS, NamedKey, NamedKeys, normalize_name, validate_name
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, RevokeKeyRequest
 from yrnode.node.persisted_state import NAMED_KEYS_FILE, PersistedState
 from yrnode.node.routing.relay_link import RelayLink
@@ -87,7 +86,7 @@ def add(commands, name="new", *models):
     [
         ({"router": REMOVED}, {}, "add one with kind: relay"),
         (COMMAND, {}, "router.relay.router_port"),
-        (BARE, {}, "--add-relay"),
+        (BARE, {}, "set router.guard to true"),
         ({"router.guard": False}, {}, "set router.guard to true"),
         ({}, {"guards_entry": False}, "set router.guard to true"),
         ({"groups.serve.unset": ["VLLM_API_KEY"]}, {}, "remove VLLM_API_KEY from their unset"),
@@ -119,17 +118,6 @@ def test_a_taken_name_an_unknown_model_and_too_many_keys_are_refused(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("version", "relay_keys", "cure"),
-    [("0.6.0", "", "finish the upgrade"), (__version__, OUTDATED_RELAY, "yrnode restart router --node a")],
-)
-def test_no_key_is_added_that_a_relay_of_the_last_release_would_reject(tmp_path, version, relay_keys, cure):
-    commands = open_commands(tmp_path)
-    commands.sync.node_state.cluster.nodes["a"] = NodeRegistration("a", version=version, relay_keys=relay_keys)
-    with pytest.raises(RequestRejected, match=cure):
-        add(commands)
-
-
-@pytest.mark.parametrize(
     ("name", "problem"), [("x", "no key 'x'"), ("file:1", "in the cluster file"), ("sk-yrn-123", "know that key")]
 )
 def test_only_a_named_key_can_be_revoked(tmp_path, name, problem):
@@ -139,7 +127,7 @@ def test_only_a_named_key_can_be_revoked(tmp_path, name, problem):
 
 @pytest.mark.parametrize(
     ("digests", "is_sent", "reported"),
-    [([], False, ""), (["own", "own"], False, "own"), (["own", ""], True, ""), ([None], False, OUTDATED_RELAY)],
+    [([], False, ""), (["own", "own"], False, "own"), (["own", ""], True, "")],
 )
 def test_the_keys_are_sent_only_to_a_relay_that_reports_others(tmp_path, digests, is_sent, reported):
     revisions = open_commands(tmp_path).revisions
@@ -147,8 +135,7 @@ def test_the_keys_are_sent_only_to_a_relay_that_reports_others(tmp_path, digests
     state.named_keys = NamedKeys({"valid": VALID, "revoked": REVOKED})
     own = {"own": state.named_keys.digest}
     link = RelayLink(state, None, revisions.library.get_running_cluster)
-    report = {"counts": {}, "convictions": []}
-    link.record_reports([report | ({} if each is None else {"keys_digest": own.get(each, each)}) for each in digests])
+    link.record_reports([create_report(keys_digest=own.get(each, each)) for each in digests])
     assert state.relay_keys == own.get(reported, reported)
     sent = link.build_relay_state().get("named_keys")
     assert (sent and list(sent["by_hash"])) == (["valid"] if is_sent else None)

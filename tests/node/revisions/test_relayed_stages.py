@@ -102,13 +102,13 @@ def test_different_leases_get_a_warning(seconds, warns):
     assert any("kv_lease_duration differs" in warning for warning in file.warnings) == warns
 
 
-def test_an_earlier_relay_cannot_take_the_stages_for_replicas():
+def test_a_running_relay_gets_the_stages_apart_from_the_replicas():
     cluster = load(1, STAGES).cluster
     routes = build_routes(cluster, list_backends(cluster))
     assert routes["backends"] == []
     assert [backend["url"] for backend in routes["stage_backends"]] == ["http://10.0.0.1:7000", ON_B, ON_C]
     node = TwoRevisions(STAGES, {"router.kind": "relay"})
-    assert node.state.revisions.needs_restart("router", node.old, node.new)
+    assert not node.state.revisions.needs_restart("router", node.old, node.new)
 
 
 def test_the_middleware_stays_while_resumption_is_off(tmp_path):

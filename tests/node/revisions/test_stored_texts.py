@@ -50,7 +50,7 @@ def write_text(changes):
 
 
 def store(changes, number=1, *, reading=FIRST_READING, guards_entry=True):
-    return Revision(number, write_text(changes), version="0.6.0", reading=reading, guards_entry=guards_entry)
+    return Revision(number, write_text(changes), reading=reading, guards_entry=guards_entry)
 
 
 class StoredNode:
@@ -99,13 +99,13 @@ class StoredNode:
         return call_yrnode(*words, "--config", self.file, "--node", "a")
 
 
-MIXED = {"a": __version__, "b": "0.6.0", "c": "0.6.0"}
+MIXED = {"a": __version__, "b": "0.7.0", "c": "0.7.0"}
 
 
-@pytest.mark.parametrize("request_", [{"changes": EDIT}, {"number": 1}, {"add_relay": True}])
+@pytest.mark.parametrize("request_", [{"changes": EDIT}, {"number": 1}])
 def test_another_text_is_refused_while_the_versions_differ(tmp_path, request_):
     node = StoredNode(tmp_path, store({}), store(BARE, 2))
-    with pytest.raises(RequestRejected, match=rf"\(0.6.0 on b, c; {__version__} on a\); upgrade the remaining"):
+    with pytest.raises(RequestRejected, match=rf"\(0.7.0 on b, c; {__version__} on a\); upgrade the remaining"):
         node.compare(versions=MIXED, **request_)
 
 
@@ -117,7 +117,7 @@ def test_the_same_text_passes_while_the_versions_differ(tmp_path):
     assert node.compare({}, sync=sync)["changed"]
 
 
-@pytest.mark.parametrize("others", [{}, {"b": __version__}, {"removed": "0.6.0"}])
+@pytest.mark.parametrize("others", [{}, {"b": __version__}, {"removed": "0.7.0"}])
 def test_an_absent_or_removed_node_holds_no_key_back(tmp_path, others):
     node = StoredNode(tmp_path, store({}))
     changes = {"restarts.only_exits": True}
@@ -131,7 +131,7 @@ def test_an_absent_or_removed_node_holds_no_key_back(tmp_path, others):
         ({"groups.serve.model": "/m/"}, FIRST_READING, "groups.serve.model"),
         ({"groups.serve.env.A": "/x:$A"}, FIRST_READING, "groups.serve.env.A"),
         ({"groups.serve.args.config": "/vllm.yaml"}, FIRST_READING, "default flags of serve"),
-        (BARE, SECOND_READING, "router.relay"),
+        (BARE, SECOND_READING, "router.guard"),
     ],
 )
 def test_the_same_text_keeps_its_reading_and_an_edit_shows_the_difference(tmp_path, changes, reading, key):
@@ -223,24 +223,6 @@ def test_keeping_the_entry_open_changes_nothing_and_ends_the_warning(tmp_path):
     assert "not authenticated" in node.call("check", "--quick").stdout
     node.file.write_text(write_text({"router.guard": False}))
     assert "not authenticated" not in node.call("check", "--quick").stdout
-
-
-@pytest.mark.parametrize(("changes", "guards_entry"), [({"router.guard": False}, False), (EDIT, True)])
-def test_the_last_release_reads_the_entry_of_a_new_revision_alike(tmp_path, changes, guards_entry):
-    """Its daemon opens an entry without `router.guard` if the current revision has no `guards_entry`."""
-    # Delete in 0.8.0.
-    node = StoredNode(tmp_path, OPEN_ENTRIES["left open"])
-    node.file.write_text(write_text(changes))
-    assert node.call("apply", "--local", "--yes").returncode == 0
-    assert node.files.load_text(node.files.load_state().current).guards_entry == guards_entry
-
-
-def test_adding_the_relay_asks_unless_the_entry_stays_open(tmp_path):
-    # Delete in 0.8.0.
-    with pytest.raises(UsageError, match=ASKS):
-        StoredNode(tmp_path, store(BARE), script=KEY).compare(add_relay=True)
-    changes = StoredNode(tmp_path, store(BARE, guards_entry=False), script=KEY).compare(add_relay=True)["changes"]
-    assert [change["new_value"] for change in changes if change["key"] == "router.guard"] == [False]
 
 
 @pytest.mark.parametrize("has_run", [True, False])

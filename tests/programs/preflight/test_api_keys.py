@@ -1,7 +1,6 @@
 """Which keys the ranks get, and which files are refused because a key that was meant to be set is not."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 
@@ -12,9 +11,8 @@ from yrnode.model.redaction import Redactor
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.rank_keys import load_with_keys
 from yrnode.node.revisions.rendering import Renderer
-from yrnode.process import instance_token
 from yrnode.process.lock import lock_node
-from yrnode.programs import saved_keys, specs
+from yrnode.programs import specs
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.saved_keys import FILE, save_keys
@@ -163,18 +161,6 @@ def test_a_lost_key_is_kept_and_reported(load, tmp_path, before, after):
     opened = load({"unset": [VARIABLE]}, **after)
     assert (describe(opened), get_key(opened)) == ("", None)
     assert describe(load(**before)) == ""
-
-
-@pytest.mark.parametrize("is_upgrade", [True, False])
-def test_only_a_rank_of_the_last_release_shows_a_lost_key(load, monkeypatch, is_upgrade):
-    """A later one may run with the generated key, or with one that the next revision removes on purpose."""
-    settings = {"script": "true\n", "is_secured": False}
-    if not is_upgrade:
-        start(load(**settings))
-    monkeypatch.setattr(instance_token, "scan_marked_processes", lambda *_: {"mark": [SimpleNamespace(pid=1)]})
-    monkeypatch.setattr(saved_keys, "read_environment", lambda _: {VARIABLE: "running"})
-    host = load(**settings)
-    assert (get_key(host), "has lost" in describe(host)) == (("running", True) if is_upgrade else (None, False))
 
 
 def test_a_key_ends_with_its_script(load):

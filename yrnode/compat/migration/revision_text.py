@@ -12,7 +12,7 @@ from yrnode.config.load import ClusterFile, build_cluster_file
 from yrnode.config.renamed_keys import RENAMED_KEYS
 from yrnode.config.yaml import Document, KeyPath, parse_yaml
 from yrnode.model.errors import UsageError
-from yrnode.model.revision import READINGS, Revision
+from yrnode.model.revision import READINGS, RELAY_READING, Revision
 
 _IGNORED_KEY = ("datasystem", "args", "unix_domain_socket_dir")
 
@@ -26,7 +26,11 @@ def parse_revision_text(revision: Revision, name: str, base: Path) -> ClusterFil
     if revision.is_secured:
         found = replace(found, cluster=secure_cluster(found.cluster, base))
     router = found.cluster.router
-    if router is None or not router.is_guarded_by_default or revision.guards_entry:
+    if router is None or not router.is_guarded_by_default:
+        return found
+    # A router that has run without a relay has had an open entry, whatever the revision says.
+    has_run_with_relay = router.is_relay or "relay" in router.model_fields_set or found.reading == RELAY_READING
+    if revision.guards_entry and has_run_with_relay:
         return found
     return replace(found, cluster=found.cluster.model_copy(update={"router": router.leave_open()}))
 

@@ -34,6 +34,7 @@ from yrnode.deploy.on_host.inspection import (
     parse_for_host,
     read_daemon_command,
 )
+from yrnode.deploy.on_host.outdated_processes import NodeProcesses, RunningComponent, find_outdated_processes
 from yrnode.deploy.ssh.shell import UNIT, ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
@@ -251,6 +252,14 @@ class DeployedNode:
             return self.status["version"]
         command = INSTALLED_COMMAND if self.machine.container else COMMAND
         return (self.machine.shell.query("env", command, "--version") or "").removeprefix("yrnode ")
+
+    def list_outdated_processes(self) -> list[str]:
+        """List the components that must restart before the daemon is upgraded."""
+        if self.status is None or self.status["version"] == __version__:
+            return []
+        components = self.status["components"].items()
+        running = [RunningComponent(name, each["instance"], each["pid"]) for name, each in components if each["pid"]]
+        return self.machine.call(find_outdated_processes, NodeProcesses(self._own, running))
 
     def read_status(self, query: str = "") -> StatusJson | None:
         """Return the daemon's status, or None if it does not respond.

@@ -11,12 +11,14 @@ from pydantic_core import to_json
 from yrnode.deploy.on_host.context_lengths import read_context_lengths
 from yrnode.deploy.on_host.datasystem import find_datasystems
 from yrnode.deploy.on_host.inspection import inspect_node, read_daemon_command
+from yrnode.deploy.on_host.outdated_processes import find_outdated_processes
 from yrnode.deploy.on_host.survey import survey_host
 from yrnode.deploy.on_host.trial import collect_node, verify_node
 from yrnode.model.errors import UsageError
 
 FUNCTIONS: dict[str, Callable[[Any], object]] = {
     "find_datasystems": find_datasystems,
+    "find_outdated_processes": find_outdated_processes,
     "inspect_node": inspect_node,
     "read_context_lengths": read_context_lengths,
     "read_daemon_command": read_daemon_command,

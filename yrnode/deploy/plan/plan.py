@@ -14,11 +14,12 @@ from yrnode.config.etcd_access import OUTAGE, describe_securing
 from yrnode.config.layout import get_startup_settings
 from yrnode.deploy.hosts.files import list_key_scripts
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
-from yrnode.deploy.hosts.supported_versions import describe_unsupported
+from yrnode.deploy.hosts.supported_versions import PREVIOUS_RELEASE, describe_unsupported
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy
 from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.deploy.plan.replacement_scope import ReplacementScope, plan_replacement
 from yrnode.model.errors import CommandFailed
+from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.text import shorten_names
 from yrnode.model.versions import is_before
 from yrnode.node.operator.apply import reject_fixed_changes
@@ -178,6 +179,8 @@ def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
     for node in hosts.nodes:
         if node.version and (problem := describe_unsupported(node.version, is_running=node.is_running)):
             yield node.name, problem
+        elif node.status and not node.needs_securing:
+            yield from ((node.name, step) for step in _list_upgrade_steps(node, node.status))
     yield from _check_other_nodes(hosts)
     revisions = {node.name: node.revision for node in hosts.nodes if node.revision}
     first: dict[int, str] = {}
@@ -188,6 +191,19 @@ def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
                 name,
                 f"its revision {revision.number} differs from that of {other}, so they belong to different clusters",
             )
+
+
+def _list_upgrade_steps(node: ObservedNode, status: StatusJson) -> Iterator[str]:
+    """Name the steps of the previous upgrade that are missing. A node that is about to stop needs none."""
+    components = status["components"]
+    is_alone = ROUTER in components and RELAY not in components
+    if is_alone and status["router"] and status["router"]["kind"] not in ("relay", "command"):
+        yield "its router still runs without the relay; first run on that host: yrnode apply --add-relay --rollout"
+    for name in node.outdated_processes:
+        group = components[name]["group"]
+        subject = f"group {group}" if group else "its relay"
+        target = group or f"{name} --node {node.name}"
+        yield f"{subject} has run since before the upgrade to {PREVIOUS_RELEASE}; first run: yrnode restart {target}"
 
 
 def _check_other_nodes(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:

@@ -41,6 +41,8 @@ class ObservedNode:
     is_interrupted: bool = False
     """Whether an earlier run has begun to replace the node's container."""
     needs_upgrade: bool = False
+    outdated_processes: Sequence[str] = ()
+    """The running components that the new daemon cannot work with."""
     needs_securing: bool = False
     """Whether the node has run without the defaults that the cluster is to have. It must stop to get them."""
     has_systemd: bool = True

@@ -49,6 +49,7 @@ def _observe_node(node: DeployedNode) -> ObservedNode:
         is_running=node.is_running,
         is_interrupted=node.is_interrupted,
         needs_upgrade=node.needs_upgrade,
+        outdated_processes=node.list_outdated_processes(),
         needs_securing=node.needs_securing,
         has_systemd=node.has_systemd,
         new_programs=machine.list_new_programs(),

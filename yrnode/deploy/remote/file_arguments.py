@@ -31,7 +31,6 @@ SWITCHES = (
     "--dry-run",
     "--rollout",
     "--secure",
-    "--add-relay",  # Delete in 0.8.0.
     "--local",
     "--all",
     "--stream",

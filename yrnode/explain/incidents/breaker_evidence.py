@@ -78,13 +78,3 @@ def detect_missing_breakers(snapshot: Snapshot) -> dict[str, Cause]:
             message += f", like {shorten_names([name for name, _ in others])}"
         found[group] = Cause(Reason.NO_BREAKER, message, defect, first)
     return found
-
-
-def detect_hidden_failures(snapshot: Snapshot) -> dict[str, Cause]:
-    message = "may give wrong responses until it restarts"
-    detail = "a load from the external cache failed, which vLLM ignores with this model or setting"
-    return {
-        rank.name: Cause(Reason.WRONG_ANSWERS, message, detail, rank.name)
-        for rank in snapshot.components.values()
-        if rank.state in PAST_STARTUP and rank.breaker and rank.breaker.has_hidden_failure
-    }

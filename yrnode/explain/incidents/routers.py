@@ -23,7 +23,7 @@ from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.cluster.node_faults import is_about_router, read_faults
+from yrnode.policy.cluster.node_faults import is_about_router
 from yrnode.policy.components import routers
 
 ROUTER_START_S = 20.0
@@ -138,7 +138,7 @@ def _evaluate_router(
 
 def _list_router_problems(health: NodeHealth | None) -> list[Problem]:
     """Return those that explain why the router does not work. A router that works may have problems too."""
-    if health is None or not read_faults(health).is_router_impaired:
+    if health is None or not health.faults.is_router_impaired:
         return []
     return list(filter(is_about_router, health.problems))
 

@@ -1,12 +1,10 @@
-"""Report the groups and the relay with which several API keys may use one prefix cache."""
+"""Report the groups in which several API keys may use one prefix cache."""
 
 from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import KeyParams
 from yrnode.model.facts import ComponentView
-from yrnode.model.layout import RELAY, ROUTER
-from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.shared_caches import find_sharing_ranks
 
@@ -14,12 +12,11 @@ _MESSAGE = "may let API keys share a prefix cache"
 
 
 def detect_shared_caches(snapshot: Snapshot) -> dict[str, Cause]:
-    found = {
+    return {
         group: _explain_rank(group, rank)
         for group, rank in find_sharing_ranks(snapshot).items()
         if _has_several_keys(rank, snapshot)
     }
-    return found | _detect_outdated_relay(snapshot)
 
 
 def _has_several_keys(rank: ComponentView, snapshot: Snapshot) -> bool:
@@ -38,17 +35,3 @@ def _has_several_keys(rank: ComponentView, snapshot: Snapshot) -> bool:
 def _explain_rank(group: str, rank: ComponentView) -> Cause:
     advice = f"it was started before an upgrade, or vLLM has not loaded yrnode's plug-in; run: yrnode restart {group}"
     return Cause(Reason.SHARED_CACHE, _MESSAGE, advice, rank.name)
-
-
-def _detect_outdated_relay(snapshot: Snapshot) -> dict[str, Cause]:
-    """Report a relay of 0.6.0 for a list of keys, unless each rank gets the client's own key. Delete in 0.8.0."""
-    own = snapshot.cluster.nodes.get(snapshot.node_name)
-    running = snapshot.revisions.of_router
-    router = snapshot.router_layout
-    if own is None or own.relay_keys != OUTDATED_RELAY or running is None or running.shares_prefix_cache:
-        return {}
-    if (router.is_relay and not router.decode) or all(len(keys) < 2 for keys in running.api_keys.values()):
-        return {}
-    name = ROUTER if router.is_relay else RELAY
-    advice = f"it was started before an upgrade; run: yrnode restart {name} --node {snapshot.node_name}"
-    return {name: Cause(Reason.SHARED_CACHE, _MESSAGE, advice, name)}

@@ -114,5 +114,4 @@ def _summarize_request(record: RequestRecord) -> FailedRequest:
         code=record.code,
         rank=(last.rank or last.group) if last else "",
         duration_s=record.duration_s,
-        is_error=record.is_error,
     )

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from yrnode.model.facts import Facts
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster.operator_requests import is_stopped
-from yrnode.policy.ranks.cache_users import hides_failed_loads, list_cache_users, list_groups_without_breaker
+from yrnode.policy.ranks.cache_users import list_cache_users, list_groups_without_breaker
 
 
 def list_affected_groups(stopping_groups: Collection[str], facts: Facts) -> list[str]:
@@ -26,11 +26,6 @@ def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], facts: F
             effect = (
                 "no circuit breaker, so a failed load may cause wrong responses in a rank without the cache plug-in, "
                 "and requests may stall or fail"
-            )
-        elif hides_failed_loads(name, facts):  # Delete in 0.8.0
-            effect = (
-                "vLLM ignores failed loads, so one in progress may stall, and cause wrong responses until the group "
-                "restarts; later requests are served without the cache"
             )
         else:
             effect = "loads in progress may fail; after a pause of seconds, requests are served without the cache"

@@ -16,7 +16,7 @@ from pydantic import TypeAdapter, ValidationError
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
 from yrnode.cli.client import DaemonLocation, locate_daemon
 from yrnode.cli.configured_secrets import list_configured_secrets
-from yrnode.cli.peer_client import PeerClient, PeerError, PeerTooOld
+from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
@@ -31,7 +31,7 @@ from yrnode.features.requests.open_requests import find_open_requests
 from yrnode.features.requests.request_text import describe_gap, format_matches, format_open, format_overview
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
-from yrnode.model.request_summary import LogGap, RequestSummary
+from yrnode.model.request_summary import RequestSummary
 from yrnode.programs.known_secrets import list_running_secrets
 from yrnode.relay.protocol import access_log
 from yrnode.relay.protocol.request_id import clean_name
@@ -202,27 +202,9 @@ def _search_own_log(location: DaemonLocation, query: RequestQuery) -> RequestSum
 def _search_other_node(cluster: Cluster, node: str, query: RequestQuery, *, cancel: bool) -> RequestSummary:
     client = PeerClient(cluster, "requests", f"run this command on {node}")
     method, path = ("POST", "/requests/cancel") if cancel else ("GET", "/requests")
-    try:
-        entries = list(client.stream(node, path, method, query=json.dumps(asdict(query))))
-    except PeerTooOld:  # Delete in 0.8.0
-        raise PeerError(node, "its yrnode is too old to cancel requests; upgrade it") from None
+    entries = list(client.stream(node, path, method, query=json.dumps(asdict(query))))
     try:
         [summary] = map(_SUMMARY.validate_python, entries)
     except ValueError:
         raise PeerError(node, "its response is invalid; run the command there") from None
-    return summary if "keys" in entries[0] else _adapt_earlier_summary(summary, node, query)
-
-
-# Delete in 0.8.0
-def _adapt_earlier_summary(summary: RequestSummary, node: str, query: RequestQuery) -> RequestSummary:
-    """Complete the summary of a node with 0.6.0, which ignores a query's key, and has only ended requests."""
-    if query.only_open:
-        raise PeerError(node, "its yrnode is too old to list open requests; upgrade it")
-    if query.key:
-        raise PeerError(node, "its yrnode is too old to select by key; upgrade it")
-    summary.unread_relays = {node: "its yrnode is too old to list them"}
-    if summary.count:
-        summary.gaps = [
-            LogGap(node, query.since, min(query.until, time.time()), "its yrnode is too old to sum tokens")
-        ]
     return summary

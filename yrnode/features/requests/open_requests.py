@@ -35,7 +35,7 @@ def find_open_requests(
     except OSError as e:
         raise CommandFailed(f"its relay does not respond ({e.strerror or e}); see yrnode status") from None
     except ValidationError:
-        raise CommandFailed("its relay has been running since before the upgrade; restart the router") from None
+        raise CommandFailed("the response of its relay is invalid; restart the router") from None
     return found
 
 

@@ -39,8 +39,6 @@ class Slot(ctypes.Structure):
         ("save", SlotCounts),
         ("is_open", ctypes.c_uint64),
         ("is_disabled", ctypes.c_bool),  # Then `defect` has the reason.
-        ("hides_failed_loads", ctypes.c_bool),  # Delete in 0.8.0, with the next: only ranks of 0.6.0 set them.
-        ("has_hidden_failure", ctypes.c_bool),
         ("openings", ctypes.c_uint64),
         ("suspect_step", ctypes.c_uint64),  # The latest step whose load has failed, or may have.
         ("error_at_ns", ctypes.c_uint64),

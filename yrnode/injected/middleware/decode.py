@@ -55,8 +55,7 @@ class DecodeExchange(Exchange):
         prompt = self._identify_prompt(tokens)
         fitting = [handoff for handoff in self._unused if handoff["prompt"] == prompt]
         # Prompts with the same tokens may differ in their images or embeddings, and arrive in any order.
-        # Delete in 0.8.0: the default of `get`, for a prefill rank that 0.5.0 has started.
-        handoff = max(fitting, key=lambda each: each.get("index") == source.index, default=None)
+        handoff = max(fitting, key=lambda each: each["index"] == source.index, default=None)
         if handoff is None or self.age_s >= handoff["valid_s"]:
             self.interrupt(Interruption.EXPIRED if handoff else Interruption.NO_HANDOFF)
             raise RuntimeError("the sequence has no valid handoff from prefill")

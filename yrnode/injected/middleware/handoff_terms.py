@@ -3,8 +3,6 @@
 Prefill adds its terms to the `kv_transfer_params` of each prompt, which every router passes on. Decode tests them
 when the transfer has ended, and treats a violation as a failed transfer. That needs no API server, which may be
 frozen. With `MooncakeLayerwiseConnector` the parameters go the other way, so prefill compares the weights.
-
-A rank of yrnode 0.6.0 neither sends nor tests any terms.
 """
 
 from __future__ import annotations

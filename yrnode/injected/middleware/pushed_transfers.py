@@ -5,8 +5,7 @@ a failed write too, and 0.23 for all but one of the requests in that write. The 
 leaks decode's blocks, and ends its engine if the model is hybrid.
 
 So prefill sends the usual message, with a prefix before the ID of a failed request. Decode counts it as usual, which
-frees the blocks when all of prefill's workers are done, and reports the request (`failed_transfers.py`). A decode
-rank of yrnode 0.6.0 does not know that ID, and keeps waiting.
+frees the blocks when all of prefill's workers are done, and reports the request (`failed_transfers.py`).
 """
 
 from __future__ import annotations

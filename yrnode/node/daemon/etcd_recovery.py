@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
-from yrnode import __version__
 from yrnode.config.etcd_nodes_text import set_etcd_node
 from yrnode.config.layout import get_node_directories
 from yrnode.interface.doc import Doc
@@ -112,9 +111,7 @@ class EtcdRecovery:
         text = set_etcd_node(current.text, next((old for old, new in successors.items() if new == node), node))
         applied_by = f"{requester.user} on {node}, with {COMMAND}"
         number = current.number + policy.REVISION_STEP
-        return replace(
-            current, number=number, text=text, applied_by=applied_by, applied_at=time.time(), version=__version__
-        )
+        return replace(current, number=number, text=text, applied_by=applied_by, applied_at=time.time())
 
     def _find_host_problem(self, revision: Revision) -> str:
         """Return why this host cannot run the revision's etcd, or an empty string. The call blocks."""

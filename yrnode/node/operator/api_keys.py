@@ -26,9 +26,6 @@ def explain_open_router(cluster: Cluster) -> str:
     router = cluster.router
     if router is None:
         return "the cluster has no router; add one with kind: relay to the cluster file, and apply it"
-    # Delete in 0.8.0.
-    if router.is_bare:
-        return "the router has no relay; run: yrnode apply --add-relay --rollout"
     if router.relay is None:
         return f"the router has no relay; {ADD_RELAY}, then run: yrnode apply --rollout"
     return f"the relay checks no API key; {CLOSING}" if router.is_open else ""

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
-from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import describe_default_change, describe_opening
@@ -27,7 +26,7 @@ from yrnode.model.limits import Count, Name, Text
 from yrnode.model.named_key import NamedKeys
 from yrnode.model.redaction import find_secret_values
 from yrnode.model.replacement import find_successors
-from yrnode.model.revision import RELAY_READING, CurrentRevision, Effect, Revision, get_number, name_revision
+from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.node.operator.api_keys import evaluate_scripts, keep_closed, list_key_warnings
@@ -71,8 +70,6 @@ class ApplyRequest:
     number: Annotated[Count, Doc("the previous revision to apply again")] = 0
     compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
     dry_run: Annotated[bool, Doc("only compare the file with the current revision")] = False
-    # Delete in 0.8.0.
-    add_relay: Annotated[bool, Doc("apply the current text again, with the relay that yrnode 0.6.0 left out")] = False
 
 
 async def apply_revision(
@@ -88,22 +85,15 @@ async def apply_revision(
         snapshot = await _read_current(sync, request)
         stored = snapshot.cluster.current_revision
         current = sync.library.current
-        if request.add_relay:
-            request = replace(request, text=current.revision.text, file=name_revision(current.revision.id))
         applied_by = f"{requester.user} on {state.node_name}"
         number = get_number(snapshot.cluster.current_id) + 1
-        revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
+        revision = Revision(number, request.text, applied_by, time.time())
         revision = replace(revision, is_secured=current.revision.is_secured)
         revision = replace(revision, generated_key=current.revision.generated_key)
         known = await list_revisions(sync)
         renderer = sync.library.renderer
         sources = [earlier] if earlier else [*known, current.revision]
         revision = await asyncio.to_thread(renderer.interpret_text, revision, sources, request.file)
-        # Delete in 0.8.0: a first file with a secret is not in etcd, and the nodes take it from their disks again.
-        with_text = not (request.add_relay and await _is_kept_out_of_etcd(sync, current))
-        if request.add_relay and current.cluster.router and current.cluster.router.is_bare:
-            # No edit of a text that etcd must not have could set `router.guard`, so its entry stays open.
-            revision = replace(revision, reading=RELAY_READING, guards_entry=revision.guards_entry and with_text)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
         new = await asyncio.to_thread(evaluate_scripts, renderer, new, current)
         named_keys = state.named_keys or NamedKeys()
@@ -111,7 +101,7 @@ async def apply_revision(
             new = await asyncio.to_thread(
                 keep_closed, new, current, named_keys, request.file, is_rollback=bool(earlier)
             )
-        with_text = with_text and (is_etcd_trusted(new.cluster) or not new.revision.generated_key)
+        with_text = is_etcd_trusted(new.cluster) or not new.revision.generated_key
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
         if has_other_values:
             _reject_mixed_versions(snapshot, new.cluster)
@@ -170,15 +160,6 @@ async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> 
         if is_stored and await asyncio.to_thread(_is_as_exposed, new, current, problem):
             return [f"{WARNING_MARK}{file}: {problem}"]
     raise UsageError(f"{file}: {problem}")
-
-
-async def _is_kept_out_of_etcd(sync: RevisionSync, current: LoadedRevision) -> bool:
-    # Delete in 0.8.0.
-    if not await asyncio.to_thread(find_storage_problem, current.revision, current.cluster, current.cluster):
-        return False
-    with contextlib.suppress(StoreError):
-        return await sync.store.read_revision(current.revision.id) is None
-    return True
 
 
 def _is_as_exposed(new: LoadedRevision, current: LoadedRevision, problem: str) -> bool:

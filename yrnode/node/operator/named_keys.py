@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
-from yrnode import __version__
 from yrnode.config.routed_groups import list_answering_groups
 from yrnode.config.served_models import list_request_names
 from yrnode.interface.doc import Doc
@@ -18,12 +17,10 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.identity import Requester
-from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.limits import Name
 from yrnode.model.named_key import (
     MAX_NAME_LENGTH,
     MAX_VALID_KEYS,
-    OUTDATED_RELAY,
     NamedKey,
     normalize_name,
     select_news,
@@ -151,11 +148,6 @@ class KeyCommands:
             raise RequestRejected(f"keys add: it is unknown whether the ranks have an API key: {error}")
         if blocker := find_change_blocker(state.create_snapshot(time.monotonic())):
             raise RequestRejected(f"keys add: {blocker}")
-        # Delete in 0.8.0.
-        for node in self._list_relay_nodes():
-            found = state.cluster.nodes.get(node)
-            if found and (found.version != __version__ or found.relay_keys == OUTDATED_RELAY):
-                raise RequestRejected(f"keys add: no key was added, because on {node} {self._explain_relay(node)}")
 
     def _require_models(self, models: Sequence[str]) -> None:
         if len(models) > MAX_MODELS:
@@ -295,12 +287,6 @@ class KeyCommands:
             return "the daemon cannot be reached without etcd"
         if found is None and node != state.node_name:
             return "the daemon is absent; a relay that still runs keeps its keys until the daemon is back"
-        # Delete in 0.8.0.
-        if found and found.version != __version__:
-            return f"yrnode has version {found.version}; finish the upgrade"
-        if found and found.relay_keys == OUTDATED_RELAY:
-            component = ROUTER if state.router_layout.is_relay else RELAY
-            return f"an earlier release has started the relay; run: yrnode restart {component} --node {node}"
         return f"the relay has not reported these keys; see: yrnode status --node {node}"
 
     def _list_closing_groups(self) -> list[str]:

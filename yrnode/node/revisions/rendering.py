@@ -83,11 +83,7 @@ class Renderer:
         if stored := next((each for each in reversed(known) if each.text == new.text), None):
             return replace(new, reading=stored.reading, guards_entry=stored.guards_entry)
         found = parse_cluster_file(new.text.encode(), name, self._base)
-        found.reject_relay_errors()
-        router = found.cluster.router
-        # Delete in 0.8.0, and store true: a daemon of 0.6.0 applies this value to the router's earlier revision too.
-        guards_entry = not known or known[-1].guards_entry or bool(router and router.is_guarded_by_default)
-        return replace(new, reading=found.reading, guards_entry=guards_entry)
+        return replace(new, reading=found.reading, guards_entry=True)
 
     def parse_text(self, revision: Revision, name: str) -> Cluster:
         """Return its values as they are written. `name`: for messages. Raises UsageError."""
@@ -134,7 +130,7 @@ class Renderer:
             return LoadedRevision(revision, cluster, env, errors[0])
         keys = load_node_keys(cluster, self.state_dir, self.caller_env, is_daemon=True)
         try:
-            engine_env, origin = evaluate_engine_env(keys, self.node, cluster.env_from, env)
+            engine_env, origin = evaluate_engine_env(keys, cluster.env_from, env)
         except UsageError as e:
             return LoadedRevision(revision, cluster, env, e.lines[0])
         return LoadedRevision(revision, cluster, engine_env, key_origin=origin)
@@ -210,7 +206,6 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),
         is_entry_open=bool(cluster.router and cluster.router.is_left_open),
-        has_bare_router=bool(cluster.router and cluster.router.is_bare),
         has_bare_proxy=has_bare_proxy(cluster),
         shares_prefix_cache=cluster.share_prefix_cache,
         closed_targets=frozenset(name for name, own in old.by_target.items() if GENERATED_KEY_SETTING in own.values),

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from yrnode import __version__
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.compat.migration.revision_text import parse_revision_text
 from yrnode.config.cluster import Cluster
@@ -86,7 +85,7 @@ def find_local_config(
     if local is None:
         found = keep_security(keep_reading(found, renderer.state_dir), renderer.state_dir)
         origin = f"the first start on {name}"
-        first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
+        first = Revision(1, found.text, origin, time.time(), reading=found.reading)
         router = found.cluster.router
         guards_entry = router is None or not router.is_left_open
         first = replace(first, guards_entry=guards_entry, is_secured=found.cluster.is_secured)
@@ -103,7 +102,6 @@ def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
         return found
     saved = _find_saved_revision(found.text, state_dir)
     if saved is None:
-        found.reject_relay_errors()
         return found
     # That mark belongs to the cluster, and not to a text (`keep_security`).
     return parse_revision_text(replace(saved, is_secured=False), str(found.path), found.path.absolute().parent)

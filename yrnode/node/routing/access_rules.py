@@ -37,8 +37,6 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
         "health_path": get_router_health(router).partition("?")[0],
         "further_paths": list(router.paths),
         "node_secrets": [node.secret for node in snapshot.cluster.nodes.values() if node.secret],
-        # Delete in 0.8.0: a relay of 0.6.0 requires the key.
-        "node_addresses": [],
         "test_sources": [node.address for node in cluster.nodes.values()],
         "gateways": list(router.gateways),
         "shares_cache": cluster.share_prefix_cache,

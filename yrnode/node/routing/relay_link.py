@@ -11,7 +11,6 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.incident import PoisonRequest
 from yrnode.model.layout import ROUTER
-from yrnode.model.named_key import OUTDATED_RELAY
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.model.traffic import RelayUsage, sum_relay_counts
@@ -89,7 +88,7 @@ class RelayLink:
         """Return the named keys only while a process reports others, because there may be thousands."""
         keys = self.state.named_keys
         reports = (*self._reports, *self._other_reports)
-        if keys is None or all(report.get("keys_digest", keys.digest) == keys.digest for report in reports):
+        if keys is None or all(report["keys_digest"] == keys.digest for report in reports):
             return {}
         by_hash = {each: NamedKeyEntry(name=key.name, models=list(key.models)) for each, key in keys.valid.items()}
         return {"named_keys": {"by_hash": by_hash, "digest": keys.digest, "sent_at": time.monotonic()}}
@@ -103,11 +102,9 @@ class RelayLink:
             ended = (sample for report in self._other_reports for sample in report["samples"])
             self.requests.add(_load_samples(ended, now), now)
         self._record_key_digest()
-        digests = {report.get("keys_digest") for report in self._reports}
+        digests = {report["keys_digest"] for report in self._reports}
         self.state.prepared_relays = frozenset(
-            instance
-            for instance in prepared
-            if {report.get("keys_digest") for report in reports[instance]} == digests
+            instance for instance in prepared if {report["keys_digest"] for report in reports[instance]} == digests
         )
 
     def record_end(self, instance: str) -> None:
@@ -120,7 +117,7 @@ class RelayLink:
     def _record_key_digest(self) -> None:
         # A revocation counts only once it has also reached the relays that leave.
         reports = (*self._reports, *self._other_reports) if self._reports else ()
-        digests = {report.get("keys_digest", OUTDATED_RELAY) for report in reports}
+        digests = {report["keys_digest"] for report in reports}
         digest = digests.pop() if len(digests) == 1 else ""
         if digest != self.state.relay_keys:
             self.state.relay_keys = digest
@@ -147,11 +144,7 @@ class RelayLink:
             self.state.wake.set()
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
-        """Record the reports of all processes of the relay. There are none after its end.
-
-        A missing key is no error, because a relay that has not restarted through several upgrades still serves.
-        """
-        # Delete in 0.8.0: the defaults for missing keys of a report, also in relay_health.py.
+        """Record the reports of all processes of the relay. There are none after its end."""
         state = self.state
         # An error in what only describes the traffic must not fail the relay's check.
         with state.catch("request records"):
@@ -167,11 +160,8 @@ class RelayLink:
             self.observe_totals(reports)
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         state.relay_usage = tuple(
-            RelayUsage(
-                report["buffered_bytes"], report["cpu_s"], report["refusals"], report.get("busiest_clients", {})
-            )
+            RelayUsage(report["buffered_bytes"], report["cpu_s"], report["refusals"], report["busiest_clients"])
             for report in reports
-            if "cpu_s" in report
         )
         record_dropped_lines(state, reports)
         self._record_overload()
@@ -186,22 +176,22 @@ class RelayLink:
 
     def _report_replacements(self, reports: Sequence[RelayReport]) -> None:
         for number, (report, earlier) in enumerate(zip(reports, self._reports, strict=False)):
-            if report.get("replacements", 0) > earlier.get("replacements", 0):
+            if report["replacements"] > earlier["replacements"]:
                 relay = get_entrance(self.state.create_snapshot(time.monotonic()))
                 message = f"process {number} has ended, and its open requests are lost; see yrnode logs {relay}"
                 self.events.emit(relay, EventType.PROCESS_REPLACED, Cause(Reason.EXITED, message))
 
     def _record_requests(self, reports: Sequence[RelayReport]) -> None:
         now = time.monotonic()
-        ended = (sample for report in reports for sample in report.get("samples", ()))
+        ended = (sample for report in reports for sample in report["samples"])
         self.requests.add(_load_samples(ended, now), now)
-        running = [report["running"] for report in _select_latest(reports, self._reports) if "running" in report]
+        running = [report["running"] for report in _select_latest(reports, self._reports)]
         self.requests.running = RunningRequests(
             frozenset(group for each in running for group in each["groups"]),
             tuple(_load_samples((sample for each in running for sample in each["compared"]), now)),
-            tuple(_load_samples((sample for each in running for sample in each.get("silent", ())), now)),
+            tuple(_load_samples((sample for each in running for sample in each["silent"]), now)),
         )
-        self.requests.is_recorded = any("samples" in report for report in reports)
+        self.requests.is_recorded = bool(reports)
 
     def record_late_report(self) -> None:
         """Record that a process is too busy to report in time."""
@@ -209,7 +199,7 @@ class RelayLink:
         self._record_overload()
 
     def _record_overload(self) -> None:
-        limits = {limit for report in self._reports for limit in report.get("reached_limits", ())}
+        limits = {limit for report in self._reports for limit in report["reached_limits"]}
         if time.monotonic() < self._late_until:
             limits.add("processes")
         problems: dict[str, Cause] = {
@@ -217,7 +207,7 @@ class RelayLink:
             for limit, detail in LIMIT_DETAILS.items()
             if limit in limits
         }
-        if any(report.get("is_overloaded") for report in self._reports):
+        if any(report["is_overloaded"] for report in self._reports):
             problems["overload"] = OVERLOAD
         problems |= self._update_long_waits()
         if problems != {key: each.cause for key, each in self.state.problems.get("overload", {}).items()}:
@@ -228,7 +218,7 @@ class RelayLink:
 
     def _update_long_waits(self) -> dict[str, Cause]:
         now = time.monotonic()
-        waits = (wait for report in self._reports for wait in report.get("longest_waits", ()))
+        waits = (wait for report in self._reports for wait in report["longest_waits"])
         # A process that knows the holder of the seats comes last, and so prevails.
         for wait in sorted(waits, key=lambda wait: wait["holder"]):
             if wait["waited_s"] >= LONG_WAIT_S:
@@ -262,8 +252,7 @@ def _select_latest(reports: Sequence[RelayReport], known: Sequence[RelayReport])
 
 
 def _get_report_time(report: RelayReport) -> float:
-    # Delete the default in 0.8.0.
-    return report.get("reported_at", report.get("cpu_s", 0.0))
+    return report["reported_at"]
 
 
 def _describe_active(snapshot: Snapshot) -> RelayRoutes:
@@ -291,7 +280,7 @@ def record_dropped_lines(state: NodeState, reports: Sequence[RelayReport]) -> No
 
     Only those that the disk has not taken are a problem, because an operator cannot fix a flood.
     """
-    drops = [report["dropped_lines"] for report in reports if "dropped_lines" in report]
+    drops = [report["dropped_lines"] for report in reports]
     counts = {"flood": sum(each["flood"] for each in drops), "disk": sum(each["disk"] for each in drops)}
     new_lines = counts["disk"] - state.dropped_access_lines.get("disk", counts["disk"])
     if new_lines > 0:

@@ -34,7 +34,7 @@ class KeptPort:
         return self._connection is not None and spec.instances_dir is not None and spec.required_ports == self._ports
 
     async def fetch(self, spec: ComponentSpec, socket_dir: Path) -> bool:
-        """Ask an instance for its socket, and return whether it has sent one. A relay of 0.6.0 does not."""
+        """Ask an instance for its socket, and return whether it has sent one."""
         connection = await asyncio.to_thread(_request_socket, socket_dir / PROGRESS_SOCKET)
         if connection is not None:
             self.release()

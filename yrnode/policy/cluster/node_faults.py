@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 from yrnode.model.cause import Reason
-from yrnode.model.incident import NodeFaults, NodeHealth, Problem
+from yrnode.model.incident import Problem
 from yrnode.model.layout import RELAY, ROUTER
 
 SERVICE_FAILURES = (Reason.SERVICE_FAILED, Reason.NO_REMEDY)
-
-
-def read_faults(health: NodeHealth) -> NodeFaults:
-    """Delete in 0.8.0: a daemon of 0.6.0 publishes null until its first reconcile."""
-    return health.faults or NodeFaults()
 
 
 def is_about_router(problem: Problem) -> bool:

@@ -37,7 +37,7 @@ from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.facts import Facts, GroupView
-from yrnode.model.group import STARTED_AS, GroupKind, GroupOperation, GroupRecord, GroupState, Phase
+from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.lifecycle import FAILURE_RESET_S
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol, replacements
 from yrnode.policy.cluster.writes import write_records
@@ -292,7 +292,6 @@ def _start_group_when_clean(group: GroupView, facts: Facts) -> WriteRecords | No
         nodes=group.nodes,
         replacements=facts.revisions.replacements.count,
         started_at=facts.to_node_time(facts.now).wall,
-        started_as=STARTED_AS,
         rollout=replace(group.record.rollout, follows_current=False),
     )
     return write_records(GroupOperation.START, group, group.record.cause, record, facts)

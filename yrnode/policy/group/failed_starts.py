@@ -14,7 +14,6 @@ from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.layout import SERVICE
 from yrnode.model.limits import END
-from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.components.restart import is_host_faulty
 
 RECOMPILE_AFTER = 2
@@ -46,4 +45,4 @@ def _may_be_compiled_files(group: GroupView, cause: Cause) -> bool:
 
 def _has_host_fault(group: GroupView, facts: Facts) -> bool:
     nodes = filter(None, map(facts.cluster.nodes.get, group.nodes))
-    return is_host_faulty(facts) or any(read_faults(node.health).is_host_faulty for node in nodes)
+    return is_host_faulty(facts) or any(node.health.faults.is_host_faulty for node in nodes)

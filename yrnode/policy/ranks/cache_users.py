@@ -35,17 +35,6 @@ def list_groups_without_breaker(facts: Facts) -> list[str]:
     return [name for name in list_cache_users(facts) if name in found]
 
 
-def list_own_groups_hiding_failed_loads(facts: Facts) -> tuple[str, ...]:
-    ranks = (rank for rank in facts.components.values() if rank.breaker and rank.breaker.hides_failed_loads)
-    return tuple(dict.fromkeys(rank.restart_unit for rank in ranks))
-
-
-def hides_failed_loads(group: str, facts: Facts) -> bool:
-    if group in list_own_groups_hiding_failed_loads(facts):
-        return True
-    return any(group in node.health.groups_hiding_failed_loads for node in facts.cluster.nodes.values())
-
-
 def list_workers_lost_with_etcd(facts: Facts) -> list[str]:
     """Return the nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
     cache = facts.group_layouts.get(CACHE_GROUP)

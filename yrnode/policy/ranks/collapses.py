@@ -25,7 +25,6 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.revision import get_number
-from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.ranks import wrong_answers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
@@ -66,7 +65,7 @@ def list_failing_groups(facts: Facts) -> Iterator[str]:
     """Yield the group of each running rank that has collapsed, on any node."""
     yield from (rank.restart_unit for rank in facts.components.values() if _has_collapsed(rank))
     for name, node in facts.cluster.nodes.items() if facts.cluster_synced else ():
-        faults = read_faults(node.health).ranks if name != facts.node_name else ()
+        faults = node.health.faults.ranks if name != facts.node_name else ()
         yield from (fault.group for fault in faults if fault.cause.reason in _COLLAPSE_REASONS)
 
 

@@ -16,7 +16,6 @@ from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
 from yrnode.model.rollout_target import RolloutProgress, RolloutTarget, StatePlace, TargetStatus
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.policy.cluster import operator_requests
-from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.components.coordinators import find_outdated_list
@@ -170,7 +169,7 @@ def _waits_for_router(name: str, facts: Facts) -> bool:
 
 
 def _is_working(router: NodeRegistration) -> bool:
-    faults = read_faults(router.health)
+    faults = router.health.faults
     return routers.should_run(router) and not faults.is_router_impaired and not faults.is_service_failing
 
 

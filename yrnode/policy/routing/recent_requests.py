@@ -54,7 +54,7 @@ class RecentRequests:
     counts: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """All inference requests since the daemon's start, by the groups of their first attempt, or by "" without one."""
     is_recorded: bool = False
-    """Whether the relay runs, and sends records."""
+    """Whether the relay runs."""
     running: RunningRequests = field(default_factory=RunningRequests)
     _kept: dict[tuple[str, int, tuple[bool, bool]], deque[SampledRequest]] = field(default_factory=dict)
 

@@ -85,8 +85,7 @@ class RelayHealthCheck(Check):
             others = await asyncio.to_thread(_list_sockets, Path(self.params["instances_dir"]))
         except OSError as e:
             return classify_request_error(e, f"its sockets cannot be listed: {describe_request_error(e)}")
-        # Delete in 0.8.0: a relay that 0.6.0 has started has no directory of its own.
-        sockets = others.pop(subject.instance, None) or others.pop("", None)
+        sockets = others.pop(subject.instance, None)
         if sockets is None:
             return fail("its processes have no sockets")
         state = owner.build_relay_state()
@@ -155,7 +154,7 @@ class RelayHealthCheck(Check):
                 task.cancel()
         owner.record_reports(reports)
         owner.record_delivery(state)
-        if self.params["tls_files"] and not all(report.get("has_certificate") for report in reports):
+        if self.params["tls_files"] and not all(report["has_certificate"] for report in reports):
             return fail(certificate.problem or "the files of router.relay.tls have not been read yet")
         if certificate.problem:
             return ok(f"it keeps its last certificate: {certificate.problem}")

@@ -47,9 +47,6 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
     if router.tls:
         # Only the daemon reads the files, so other names need no restart.
         own["relay"] = {**own["relay"], "tls": True}
-    if router.hands_off:
-        # Delete in 0.8.0: a relay that a release before 0.5.0 has started cannot call both stages.
-        own[HANDOFF_SETTING] = True
     place = {key: own[key] for key in ("node", "port", "user")}
     listener = {
         LISTENER_DIGEST: {**place, "relay": (router.relay_host, router.own_port, router.is_relay, bool(router.tls))}
@@ -57,9 +54,6 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
         return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own, **listener})
-    if router.guard:
-        # Delete in 0.8.0: a relay that a release before 0.4.0 has started cannot guard the entry.
-        own["guard"] = True
     target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
     return replace(settings, target=target, parts={RELAY_DIGEST: own, **listener})
 

@@ -213,7 +213,7 @@ def _turns_breaker_off(router: Router) -> bool:
     The relay repeats requests that get status 500, so a few bad ones would keep the breaker open for all clients.
     """
     is_configured = any(flag == NO_BREAKER_FLAG or flag.startswith("cb-") for flag in router.args)
-    return router.kind == "vllm-router" and not router.is_bare and not is_configured
+    return router.kind == "vllm-router" and not is_configured
 
 
 def _derive_relay_arguments(host: Host, router: Router) -> dict[str, Any]:
@@ -221,7 +221,7 @@ def _derive_relay_arguments(host: Host, router: Router) -> dict[str, Any]:
 
     With retries of its own, the router would give a poison request to every replica.
     """
-    if router.is_bare or router.kind == "command":
+    if router.kind == "command":
         return {}
     no_retries = {"max-retries": "1"} if router.is_sample_proxy else {"disable-retries": True}
     return {"host": get_router_host(host.cluster, router, host.node), "port": str(router.own_port), **no_retries}

@@ -6,13 +6,12 @@ The variables are added at each start, so ranks that differ only in their copies
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 from yrnode.injected.cache_plugin.settings import PLUGIN as CACHE_PLUGIN
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.process_table import read_environment, read_marks
 from yrnode.programs.vllm.spec import resumption
-from yrnode.programs.vllm.spec.cache_breaker import choose_cache_variables, get_plugin_dir, prepare_cache_plugin
+from yrnode.programs.vllm.spec.cache_breaker import choose_cache_variables, prepare_cache_plugin
 
 ALLOW_LIST = "VLLM_PLUGINS"
 """If this variable is set, even to an empty text, vLLM loads only the plug-ins that it names."""
@@ -40,24 +39,15 @@ def prepare_plugins(spec: ComponentSpec) -> dict[str, str]:
 
 
 def has_transfer_check(spec: ComponentSpec, pid: int) -> bool:
-    """Whether a running rank notices a failed transfer, whichever version has started it. Blocks.
+    """Whether a running rank notices a failed transfer. Blocks.
 
     The environment of its main process shows that: it has the package in `PYTHONPATH`, and `VLLM_PLUGINS` does not
-    exclude it. yrnode 0.6.0 gave the package only to ranks behind a relay, and left that variable as it was.
+    exclude it. A wrapper of `vllm` may have replaced either variable.
     """
-    return _may_load_plugin(pid, resumption.PACKAGE, resumption.get_package_dir(spec))
-
-
-def has_cache_plugin(spec: ComponentSpec, pid: int) -> bool:
-    """Whether a running rank has got the cache plug-in. Delete in 0.8.0, because only 0.6.0 leaves it out."""
-    return _may_load_plugin(pid, CACHE_PLUGIN, get_plugin_dir(spec))
-
-
-def _may_load_plugin(pid: int, name: str, directory: Path) -> bool:
     entries = os.fsdecode(read_environment(pid)).split("\0")
     env = {variable: value for variable, _, value in (entry.partition("=") for entry in entries)}
     if not any(read_marks(pid)):
         # The process has ended, or its title has overwritten the environment.
         return True
-    has_package = str(directory) in env.get("PYTHONPATH", "").split(os.pathsep)
-    return has_package and name in env.get(ALLOW_LIST, name).split(",")
+    has_package = str(resumption.get_package_dir(spec)) in env.get("PYTHONPATH", "").split(os.pathsep)
+    return has_package and resumption.PACKAGE in env.get(ALLOW_LIST, resumption.PACKAGE).split(",")
