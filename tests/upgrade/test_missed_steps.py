@@ -31,7 +31,7 @@ def test_only_the_router_restarts(router, entrance):
         node.wait("a new router", lambda: node.pids().get("router") not in (old_router, None), 180)
         node.wait_ready(180)
         node.wait_members(blue="in", green="in")
-        assert node.component(entrance)["checks"]["relay"]["status"] == "ok"
+        assert node.component(entrance)["state"] == "ready"
         with SteadyClient(url, stream_tokens=10) as client:
             node.wait("requests", lambda: client.completed > 5)
         client.assert_nothing_lost()
