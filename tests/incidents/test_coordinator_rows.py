@@ -17,7 +17,7 @@ from tests.support.rank_client import check
 from tests.support.releases import build_checkout
 from tests.support.waiting import scale
 
-pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.usefixtures("quick_commands")]
+pytestmark = [pytest.mark.long, pytest.mark.heavy]
 NODES = ["n0", "n1", "n2"]
 VALUES = 40
 CLIENT = f"""
