@@ -99,6 +99,8 @@ EXAMPLE_ROUTERS = (
     b"router: {node: n0, kind: relay, prefill: serve, decode: decode}",
 )
 """With one of them or the other, the first node of the example has every check."""
+DSCLI_OF_EACH_GENERATION = (DOCS.parent / "tests/support/datasystem-0.10/bin/dscli", Path("/datasystem-0.8/dscli"))
+"""Neither exists, so that the pages do not depend on the installed datasystem. The first has the package of 0.10."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
 _ALERT_BRANCHES = re.compile(r"\{\{ if .*? \}\}(.*?)\{\{ else \}\}(.*?)\{\{ end \}\}")
 _ALERT_LABEL = re.compile(r"\{\{ \$labels\.(\w+) \}\}")
@@ -263,8 +265,9 @@ def format_checks() -> str:
 def list_checks() -> dict[str, CheckSpec]:
     """Every check, by its name in the cluster file, as the first example with that name has it."""
     checks: dict[str, CheckSpec] = {}
-    for router in EXAMPLE_ROUTERS:
-        cluster = parse_cluster_file(EXAMPLE_CLUSTER + router, "example.yaml", Path("/")).cluster
+    for router, dscli in zip(EXAMPLE_ROUTERS, DSCLI_OF_EACH_GENERATION, strict=True):
+        text = EXAMPLE_CLUSTER + f"bin: {{dscli: {dscli}}}\n".encode() + router
+        cluster = parse_cluster_file(text, "example.yaml", Path("/")).cluster
         for component in specs.build_specs(specs.create_host(cluster, "n0", {})):
             for check in component.checks:
                 checks.setdefault(f"{component.kind}.{check.name}", check)

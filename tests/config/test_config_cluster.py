@@ -51,6 +51,7 @@ datasystem:
   enabled: true
   version: 0.10.1
   port: 18481
+  coordinator_port: 18482
   shared_memory: 512000MB
   node_timeout: 30s
   node_dead_timeout: 60s

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.programs.conftest import WITH_ETCD
 from tests.programs.preflight.contexts import create_context
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
-from yrnode.programs.datasystem.with_etcd.host_checks import check_login
+from yrnode.programs.datasystem.etcd_preflight import check_login
 
 GROUP = "groups: {serve: {ranks: {n0: 1}, model: m}}\n"
 HEAD = "cluster: demo\nnodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}\n"
@@ -363,7 +364,7 @@ def test_contradictions_are_reported(text: str, line: str, tmp_path: Path, monke
 
 @pytest.mark.parametrize(("text", "line"), LOGINS.items(), ids=[line[:50] for line in LOGINS.values()])
 def test_a_worker_that_could_not_log_in_to_etcd(text: str, line: str, tmp_path: Path) -> None:
-    found = check_login(create_context(tmp_path, text))
+    found = check_login(create_context(tmp_path, text + WITH_ETCD))
     assert [(finding.blocks_start, finding.message) for finding in found] == [(True, line.partition(": ")[2])]
 
 

@@ -61,7 +61,7 @@ def test_an_operation_that_the_state_does_not_allow_is_an_error() -> None:
 
 
 def test_tiers_are_in_the_order_of_their_start() -> None:
-    expected = [Tier.ETCD, Tier.CACHE, Tier.SERVICE, Tier.ENGINE, Tier.ROUTER, Tier.RELAY]
+    expected = [Tier.ETCD, Tier.COORDINATOR, Tier.CACHE, Tier.SERVICE, Tier.ENGINE, Tier.ROUTER, Tier.RELAY]
     assert sorted(Tier, key=lambda tier: tier.order) == expected
 
 

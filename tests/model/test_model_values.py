@@ -56,6 +56,7 @@ def test_which_reasons_are_failures(reason: Reason) -> None:
         "start-timeout",
         "start-failed",
         "configuration",
+        "wrong-datasystem",
         "data-corrupted",
         "etcd-membership",
         "etcd-data-lost",

@@ -67,6 +67,7 @@ def test_a_request_replaces_only_the_one_that_was_read() -> None:
 KEPT = {
     "failures": 2,
     "etcd_nodes": (ME,),
+    "coordinators": {ME: "10.0.0.1:31511"},
     "replacements": 3,
     "left_blocks": (BlockKind("model"),),
     "nodes": (ME,),

@@ -6,6 +6,7 @@ from typing import get_type_hints
 from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
+from docs.reference import DSCLI_OF_EACH_GENERATION
 from tests.node.revisions.two_revisions import load
 from tests.programs.checks.conftest import create_context
 from tests.support.pages import ROOT
@@ -19,7 +20,9 @@ NOT_DAEMON = {"deploy", "importer", "collect", "demo", "fake_vllm"}
 def list_example_checks():
     examples = [read_cluster_file(path).cluster for path in sorted((ROOT / "config").rglob("*.yaml"))]
     # No example has an API key, or a relay in front of another router.
-    for cluster in (*examples, load(1, {"router.relay": True, "env": {"VLLM_API_KEY": "a-key"}}).cluster):
+    changes = {"router.relay": True, "env": {"VLLM_API_KEY": "a-key"}}
+    further = [load(1, changes | {"bin.dscli": str(dscli)}).cluster for dscli in DSCLI_OF_EACH_GENERATION]
+    for cluster in (*examples, *further):
         for node in cluster.nodes:
             for spec in specs.build_specs(specs.create_host(cluster, node, {}, scripts=())):
                 yield from ((spec.kind, check) for check in spec.checks if check.off_reason is None)

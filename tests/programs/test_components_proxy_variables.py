@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import CALLER, HostOf, by_name
+from tests.support.node import CACHE_COMPONENTS
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 
 HOSTS = ["127.0.0.1", "localhost", "::1", "10.0.0.1", "10.0.0.2"]
@@ -42,7 +43,7 @@ def test_the_proxies_of_yrnode_are_not_inherited(create_host: HostOf, tmp_path: 
         assert bypassed(dict(spec.env)) == HOSTS
     (line,) = describe_proxy_variables(host, by_name(host).values())
     names = "HTTPS_PROXY, all_proxy, grpc_proxy, http_proxy"
-    assert line.endswith(f"etcd, worker, rank/serve/0, router: {names}")
+    assert line.endswith(f"etcd, {', '.join(CACHE_COMPONENTS)}, rank/serve/0, router: {names}")
 
 
 @pytest.mark.parametrize("where", ["env_from", "env"])

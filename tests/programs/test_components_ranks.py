@@ -11,6 +11,7 @@ import pytest
 
 from tests.programs.conftest import BASE, PAIR, HostOf, by_name, flags
 from tests.programs.preflight.contexts import CLUSTER, create_context
+from tests.support.node import CACHE_COMPONENTS
 from yrnode.model.spec import RequiredPort
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.lifecycle.hooks import works_in_lockstep
@@ -60,7 +61,7 @@ def test_ranks_of_two_nodes(create_host: HostOf) -> None:
     first = by_name(create_host(PAIR))
     second = by_name(create_host(PAIR, "n1"))
     assert list(first) == ["worker", "rank/serve/0"]
-    assert list(second) == ["etcd", "worker", "rank/serve/1", "rank/serve/2"]
+    assert list(second) == ["etcd", *CACHE_COMPONENTS, "rank/serve/1", "rank/serve/2"]
     given = flags(second["rank/serve/2"].argv)
     assert (given["host"], given["port"]) == ("0.0.0.0", "7001")
     assert (given["data-parallel-size"], given["data-parallel-rank"]) == ("3", "2")

@@ -137,6 +137,7 @@ def test_render_names_the_keys_and_hides_them(tmp_path, worker):
         each["name"]: (each["env"] | each["added_at_start"]["env"]).get("DATASYSTEM_SECRET_KEY")
         for each in rendered["components"]
     }
+    assert hidden.pop("coordinator", None) is None
     assert hidden == {"etcd": None, "worker": "***", "rank/serve/0": "***", "rank/serve/1": "***"}
     assert KEYS.secret_key not in json.dumps(rendered)
     assert not any(KEYS.secret_key in spec.argv for spec in context.specs)

@@ -16,8 +16,7 @@ from tests.support.idle_time import count_only_idle_time
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
 from yrnode.model.check_result import CheckResult
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.datasystem.with_etcd.peers_check import WorkerPeersCheck
-from yrnode.programs.datasystem.with_etcd.ring_checks import WorkerRegistrationCheck, WorkerRingCheck
+from yrnode.programs.datasystem.etcd_checks import WorkerPeersCheck, WorkerRegistrationCheck, WorkerRingCheck
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 
 ADDRESS = "10.0.0.1:1848"

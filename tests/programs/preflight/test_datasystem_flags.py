@@ -13,8 +13,7 @@ from yrnode.model.cause import Reason
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.base.spec.installed_datasystem import read_installation
-from yrnode.programs.datasystem import host_checks, page_size, preflight_flags
-from yrnode.programs.datasystem.with_etcd import host_checks as with_etcd
+from yrnode.programs.datasystem import etcd_preflight, host_checks, page_size, preflight_flags
 from yrnode.programs.datasystem.worker_spec import explain_exit
 
 PYTHON = "python{}.{}".format(*sys.version_info)
@@ -116,9 +115,9 @@ def test_the_rules_for_etcd_apply_only_to_a_worker_that_uses_it(tmp_path):
     etcd = {"external": ["https://127.0.0.1:2379"]}
     old, new = install(tmp_path / "old", "0.9.2", "etcd_address coordinator_address"), install(tmp_path, "0.10.1")
     context = create(tmp_path, old, etcd=etcd, args={"health_check_path": "/tmp/x"})
-    assert [finding.blocks_start for finding in with_etcd.check_login(context)] == [True]
+    assert [finding.blocks_start for finding in etcd_preflight.check_login(context)] == [True]
     assert preflight_flags.check_own_flags(context) == []
-    assert with_etcd.check_login(create(tmp_path, new, etcd=etcd)) == []
+    assert etcd_preflight.check_login(create(tmp_path, new, etcd=etcd)) == []
 
 
 def test_the_coordinators_port_and_name_matter_only_if_there_is_one(tmp_path):

@@ -13,8 +13,8 @@ from yrnode.config.ports import PortUsage
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight import clock_sync, file_systems, network, ports
+from yrnode.programs.datasystem import etcd_preflight
 from yrnode.programs.datasystem import preflight_memory as memory
-from yrnode.programs.datasystem.with_etcd import host_checks as with_etcd
 from yrnode.programs.vllm.preflight import kv_settings, rank_memory, rank_network
 
 MIB = 1024**2
@@ -289,14 +289,14 @@ def test_a_remote_file_system_is_a_warning() -> None:
 
 
 def test_the_path_of_the_liveness_file(tmp_path: Path) -> None:
-    assert with_etcd.evaluate_liveness_path(Path("/etc/liveness")).severity == "blocker"
+    assert etcd_preflight.evaluate_liveness_path(Path("/etc/liveness")).severity == "blocker"
     (tmp_path / "file").write_text("")
-    assert "cannot be written" in with_etcd.evaluate_liveness_path(tmp_path / "file/liveness").message
-    assert with_etcd.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
+    assert "cannot be written" in etcd_preflight.evaluate_liveness_path(tmp_path / "file/liveness").message
+    assert etcd_preflight.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
     elsewhere = CLUSTER.replace("64MB}", f"64MB, args: {{liveness_check_path: {tmp_path}/x}}}}")
     elsewhere = elsewhere.replace("bin: {", "bin: {dscli: /datasystem-0.8/dscli, ")
-    assert list_severities(with_etcd.check_liveness_path(create_context(tmp_path, elsewhere))) == ["warning"]
-    assert with_etcd.check_liveness_path(create_context(tmp_path)) == []
+    assert list_severities(etcd_preflight.check_liveness_path(create_context(tmp_path, elsewhere))) == ["warning"]
+    assert etcd_preflight.check_liveness_path(create_context(tmp_path)) == []
     assert list_severities(file_systems.check_file_systems(create_context(tmp_path))) == ["good"]
 
 

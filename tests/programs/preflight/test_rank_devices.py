@@ -2,6 +2,7 @@
 
 import pytest
 
+from docs.reference import DSCLI_OF_EACH_GENERATION
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.programs.vllm.preflight.rank_devices import check_rank_devices
 from yrnode.programs.vllm.preflight.rank_network import check_mooncake_ports
@@ -58,8 +59,17 @@ def test_ports_in_the_range_of_mooncake(tmp_path, port, used, present, advice):
     (tmp_path / "dev/davinci_manager").touch()
     groups = PAIR.replace("PORT", str(port)).replace("DEVICE", str(used))
     text = "".join(groups if line.startswith("groups") else line for line in CLUSTER.splitlines(keepends=True))
+    text = text.replace("datasystem: {", "datasystem: {coordinator_port: 18482, ")
     (found,) = check_mooncake_ports(create_context(tmp_path, text, root=tmp_path))
     assert (found.severity, found.advice) == ("warning" if advice else "good", advice)
+
+
+@pytest.mark.parametrize(("dscli", "is_named"), list(zip(DSCLI_OF_EACH_GENERATION, (True, False), strict=True)))
+def test_the_default_port_of_a_coordinator_is_in_the_range_of_16_npus(tmp_path, dscli, is_named):
+    groups = PAIR.replace("PORT", "36000").replace("DEVICE", "15")
+    text = "".join(groups if line.startswith("groups") else line for line in CLUSTER.splitlines(keepends=True))
+    (found,) = check_mooncake_ports(create_context(tmp_path, text.replace("bin: {", f"bin: {{dscli: {dscli}, ")))
+    assert ("datasystem.coordinator_port" in found.advice) is is_named
 
 
 def test_the_range_does_not_matter_without_mooncake(tmp_path):

@@ -12,7 +12,7 @@ from yrnode.programs.base.preflight import accounts, network
 from yrnode.programs.base.preflight.directories import check_socket_path
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.account import list_missing_capabilities
-from yrnode.programs.datasystem.with_etcd import host_checks as with_etcd
+from yrnode.programs.datasystem import etcd_preflight
 
 MAX_SOCKET_DIR_BYTES = 80
 """The longest --unix_domain_socket_dir that the worker accepts."""
@@ -53,7 +53,7 @@ def check_network_timeout(context: PreflightContext) -> list[Finding]:
         return []
     limit_s = context.host.cluster.datasystem.node_dead_timeout
     found = network.compare_timeout(context, "datasystem.node_dead_timeout", limit_s)
-    return found or with_etcd.check_reconnect(context)
+    return found or etcd_preflight.check_reconnect(context)
 
 
 def check_ring_delay(context: PreflightContext) -> list[Finding]:

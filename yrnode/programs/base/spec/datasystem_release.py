@@ -13,6 +13,7 @@ from yrnode.config.deploy import DSCLI, name_release_link
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.paths import PROGRAMS_DIR
 from yrnode.config.programs import search_path
+from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.programs.base.spec.copied_datasystem import read_copy
 from yrnode.programs.base.spec.environment import SCRIPT_TIMEOUT_S, filter_environment, find_program
 from yrnode.programs.base.spec.installed_datasystem import read_installation
@@ -44,16 +45,16 @@ def read_release(dscli: tuple[str, ...], caller_env: Mapping[str, str]) -> str:
         return release
     if find_world_writable_files(program):
         return ""
+    argv = [*dscli, "--version"]
+    env = filter_environment(caller_env)
+    pipe = subprocess.PIPE
     try:
-        output = subprocess.check_output(
-            [*dscli, "--version"],
-            cwd="/",
-            env=filter_environment(caller_env),
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=SCRIPT_TIMEOUT_S,
-        )
-    except (OSError, subprocess.SubprocessError):
+        with subprocess.Popen(argv, cwd="/", env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe) as child:
+            try:
+                output, _ = read_command_output(child, SCRIPT_TIMEOUT_S)
+            finally:
+                child.kill()
+    except (OSError, subprocess.TimeoutExpired, OutputTooLong):
         return ""
     match = re.search(rf"{DSCLI}\s+(\d\S*)", output.decode(errors="replace"))
     return match[1] if match else ""

@@ -1,4 +1,4 @@
-"""Check whether the datasystem knows the worker: by the worker's own key in etcd, and by its address in the ring.
+"""The checks of a worker that uses etcd: its own key there, its address in the ring, and the keys of its peers.
 
 A worker that is missing there still reports "liveness check success". After an outage of etcd it needs about 10 s to
 register again, so failures count only once etcd has been available for the check's own threshold.
@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from yrnode.model.check_params import WorkerParams
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown, untestable
+from yrnode.model.check_params import PeersParams, WorkerParams
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, not_tested, ok, unknown, untestable
+from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
+from yrnode.programs.datasystem.ring_checks import blame_peer, choose_peers
+from yrnode.programs.datasystem.worker_kv import KvHelper, SdkCheck, create_key
 from yrnode.store.datasystem import (
     UNKNOWN_STATE,
     DatasystemKeys,
@@ -108,3 +111,46 @@ class RingReader:
             self._members = self._parsers[ring.key](whole.value) if whole else {}
             self._ring, self._read_at = ring, self._get_time()
         return self._members
+
+
+class WorkerPeersCheck(SdkCheck):
+    """Names the node whose worker makes keys fail here. A restart here would not help, so it only reports.
+
+    Up to datasystem 0.8, a key that ends with the ID of a worker belongs to that worker, so each one can be tested.
+    With 0.9, only a missing registration shows which one it is.
+    """
+
+    params: PeersParams
+    request_share = 0.1
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._keys = DatasystemKeys(self.params["cluster_name"])
+        self._ring = RingReader(context, self._keys)
+        self._suspect = ""
+        """The worker that failed last. It is tested first."""
+
+    async def probe_worker(self, helper: KvHelper) -> CheckResult:
+        try:
+            members = await self._ring.read_members() or {}
+            peers = [peer for peer in self.params["nodes"] if peer in members and members[peer].owns_keys]
+            for peer in choose_peers(peers, self._suspect):
+                result = await self._test_peer(helper, peer, members[peer].key_suffix)
+                if result.status is not CheckStatus.OK:
+                    self._suspect = peer
+                    return result
+        except (StoreError, ValueError) as e:
+            return unknown(f"cannot read the ring: {e}")
+        return ok(f"{len(peers)} other workers in the ring") if peers else not_tested("the ring has no other worker")
+
+    async def _test_peer(self, helper: KvHelper, peer: str, key_suffix: str) -> CheckResult:
+        node = self.params["nodes"][peer]
+        if not key_suffix:
+            if await self.context.store.get(self._keys.worker(peer)):
+                return ok("")
+            problem = f"requests for keys on the worker on {node} ({peer}) fail: it is not registered"
+            return fail(f"{problem}; check that worker and the network to {node}")
+        result = await self.test_key(helper, create_key(), key_suffix)
+        if result.status is not CheckStatus.FAIL:
+            return result
+        return blame_peer(node, peer, await self.test_key(helper, create_key()))
