@@ -325,7 +325,7 @@ def format_tested_combinations() -> str:
 
 
 def format_known_faults() -> str:
-    rows = ((fault.subject, ", ".join(fault.releases), fault.effect, fault.cure) for fault in KNOWN_FAULTS)
+    rows = ((fault.subject, fault.releases, fault.effect, fault.cure) for fault in KNOWN_FAULTS)
     return format_table(("combination", "vllm-ascend", "what happens", "what works"), rows)
 
 

@@ -1,7 +1,7 @@
 """The releases that `known_faults.py` refuses have these faults, and the others do not.
 
 The methods of a worker run with mocks below them, because the lab replaces the device's worker.
-test_failed_transfers.py shows the fault of MooncakeConnectorV1.
+test_failed_transfers.py shows that the labs on both sides of 0.34 transfer a sliding window.
 """
 
 import __future__

@@ -40,6 +40,7 @@ def test_the_test_of_a_row_runs_on_its_releases(row, lab_tests):
         if (name, parameters - {release}) == split_parameters(row.test) and not {"skip", "xfail"} & set(marks):
             tested.add(parse_series(release))
     assert row.releases
+    assert list(row.releases) == sorted(row.releases, key=parse_series)
     assert set(map(parse_series, row.releases)) <= tested
 
 

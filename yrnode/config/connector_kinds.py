@@ -89,8 +89,13 @@ class Connector:
         return self.kind in (ConnectorKind.STORE, ConnectorKind.UNKNOWN)
 
     @property
+    def backend(self) -> str:
+        """Where it keeps its blocks, if it is vllm-ascend's store."""
+        return str(self.extra.get("backend", "mooncake")).lower()
+
+    @property
     def uses_datasystem(self) -> bool:
-        return str(self.extra.get("backend")).lower() == "yuanrong"
+        return self.backend == "yuanrong"
 
     @property
     def is_guarded(self) -> bool:

@@ -1,12 +1,13 @@
 """The ways of moving KV blocks in which a failure is known to be noticed, because a test in the lab injects one.
 
-`check`, `init` and `import` warn of every other combination. docs/reference/ranks.md shows the table.
+A release between two tested ones counts too. `check`, `init` and `import` warn of every other combination.
+docs/reference/ranks.md shows the table.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -45,13 +46,14 @@ class Combination:
 class TableRow:
     """A combination of connector and store that has been tested.
 
-    `releases`: without their patch level. `test`: its ID below tests/ascend/, without the release.
+    `releases`: in ascending order, without their patch level.
+    `test`: its ID below tests/ascend/, without the release.
     """
 
     connector: str
     store: str
     traits: Collection[Trait]
-    releases: Collection[str]
+    releases: Sequence[str]
     test: str
 
 
@@ -91,7 +93,7 @@ class Gap:
     traits: tuple[Trait, ...] = ()
     """The traits without which it would be in the table."""
     releases: tuple[str, ...] = ()
-    """The tested ones, if its own is not among them."""
+    """The tested ones, if its own is earlier or later than all of them."""
 
     @property
     def is_only_later_release(self) -> bool:
@@ -107,6 +109,16 @@ def parse_series(release: str) -> tuple[int, ...]:
     return series if series > _PLACEHOLDER_SERIES else ()
 
 
+def is_in_range(release: str, first: str, last: str) -> bool:
+    """Return whether the release belongs to one of the two series, or to one between them."""
+    return parse_series(first) <= parse_series(release) <= parse_series(last)
+
+
+def has_lab(release: str) -> bool:
+    """Return whether a test of the table has run on this series itself."""
+    return any(parse_series(release) in map(parse_series, row.releases) for row in TABLE)
+
+
 def find_gap(combination: Combination) -> Gap | None:
     """Return None if the table has the combination. If its release is not known, any release counts."""
     rows = [
@@ -117,8 +129,10 @@ def find_gap(combination: Combination) -> Gap | None:
     ]
     if not rows:
         return Gap(combination)
-    series = parse_series(combination.release)
-    on_release = [row for row in rows if not series or series in map(parse_series, row.releases)]
+    release = combination.release
+    on_release = [
+        row for row in rows if not parse_series(release) or is_in_range(release, row.releases[0], row.releases[-1])
+    ]
     # Of two rows that are equally near, the one that keeps the model leaves a setting to change.
     nearest = max(on_release or rows, key=lambda row: (len(row.traits), Trait.HYBRID_MODEL in row.traits))
     traits = tuple(trait for trait in Trait if trait in combination.traits and trait not in nearest.traits)

@@ -163,8 +163,8 @@ def test_blocks_are_copied_directly_unless_the_guide_tunes_the_copies(words, pol
 @pytest.mark.parametrize(
     ("changes", "is_async"),
     [
-        *(({"release": release}, True) for release in ("0.23.0.post1", "0.26.0rc1", "0.30.0rc2", "0.35.0rc1")),
-        *(({"release": release}, False) for release in ("", "0.1.dev1+g1234567", "0.28.0", "0.40.0")),
+        *(({"release": release}, True) for release in ("0.23.0.post1", "0.30.0rc2", "0.34.0", "0.35.0rc1")),
+        *(({"release": release}, False) for release in ("", "0.1.dev1+g1234567", "0.40.0")),
         ({"words": with_store("yuanrong")}, False),
         ({"words": "VLLM_PLUGINS=ascend vllm serve /m"}, True),
     ],

@@ -101,6 +101,13 @@ def test_a_tested_combination_is_confirmed_only_for_a_known_release(tmp_path, mo
     assert [finding.severity for finding in check_connectors(install_ascend(tmp_path, version=version))] == [severity]
 
 
+@pytest.mark.parametrize(("version", "is_between"), [("0.34.0", True), ("0.35.0rc2", False)])
+def test_a_release_between_two_labs_is_named_as_such(tmp_path, monkeypatch, version, is_between):
+    monkeypatch.setattr(untested_connectors, "read_model", lambda _: ModelDescription({"model_type": "qwen3"}))
+    (finding,) = check_connectors(install_ascend(tmp_path, version=version))
+    assert (finding.severity, f"before and after vllm-ascend {version}" in finding.message) == ("good", is_between)
+
+
 @pytest.mark.parametrize(
     ("changes", "name", "severity", "words"),
     [

@@ -65,9 +65,15 @@ def test_the_frontend_of_a_rank(tmp_path, router, in_file, in_script, value, has
 
 
 @pytest.mark.parametrize(
-    ("keys", "has_key"), [({}, False), ({"args": {"api-key": "k"}}, True), ({"env": {"VLLM_API_KEY": "k"}}, True)]
+    ("keys", "has_key", "has_store"),
+    [
+        ({}, False, False),
+        ({"args": {"api-key": "k"}}, True, False),
+        ({"env": {"VLLM_API_KEY": "k"}}, True, False),
+        ({"kv_connector": {"ascend_store": {}}}, False, True),
+    ],
 )
-def test_the_warning_names_a_key_that_the_frontend_may_ignore(tmp_path, keys, has_key):
+def test_the_warning_names_the_protections_that_the_frontend_may_ignore(tmp_path, keys, has_key, has_store):
     cluster = {
         "cluster": "c",
         "nodes": {"n0": {"address": "127.0.0.1"}},
@@ -78,3 +84,4 @@ def test_the_warning_names_a_key_that_the_frontend_may_ignore(tmp_path, keys, ha
     }
     (found,) = check_rust_frontend(create_context(tmp_path, json.dumps(cluster), path="/usr/bin:/bin"))
     assert ("accept requests without the API key" in found.line) == has_key
+    assert ("corrupted blocks" in found.line) == has_store

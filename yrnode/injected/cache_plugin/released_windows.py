@@ -1,8 +1,9 @@
-"""Keep the store from saving blocks that have left a request's sliding window, as it does before 0.30.0.post2.
+"""Keep the store from saving blocks that have left a request's sliding window, or its chunk of local attention.
 
 With each chunk of a prompt, it saves all earlier blocks that the cache lacks, by the IDs that they once had. After a
-failed save or an eviction, those of a sliding window may already hold other tokens. On 0.30, the next chunk may
-also overwrite a block that is still being saved.
+failed save or an eviction, those of a window may already hold other tokens. In some releases, the next chunk may
+also overwrite a block that is still being saved. 0.30.0.post2 and 0.34 have fixed both, but not the IDs of local
+attention.
 """
 
 from __future__ import annotations
@@ -26,18 +27,22 @@ def mark_released_blocks(scheduler: Any, connector: Any, state: SharedState) -> 
     manager = scheduler.kv_cache_manager
     groups = enumerate(manager.coordinator.single_type_managers)
     windows = {at for at, group in groups if any(hasattr(group, name) for name in _WINDOW_SETTINGS)}
-    if not windows or not _keeps_stale_ids(connector):
+    # A layerwise save has only the blocks of its own step.
+    if not windows or type(connector).__module__ != CONNECTOR_MODULE or connector.use_layerwise:
         return
+    stale = windows - _list_refreshed_groups(connector.connector_scheduler)
 
     def build_metadata(build: Callable[..., Any], scheduler_output: Any) -> Any:
         metadata = build(scheduler_output)
         setattr(metadata, _AWAITS_SAVES, True)
+        if not stale:
+            return metadata
         # 0.18 has no list for each group, and cannot skip a block.
         with disabling_cache_on_error(state):
             for request in (each for each in metadata.requests if each.can_save):
                 tables = manager.get_block_ids(request.req_id)
                 request.block_ids_by_group = [
-                    _drop_released(known, tables[at]) if at in windows else known
+                    _drop_released(known, tables[at]) if at in stale else known
                     for at, known in enumerate(request.block_ids_by_group)
                 ]
         return metadata
@@ -48,16 +53,15 @@ def mark_released_blocks(scheduler: Any, connector: Any, state: SharedState) -> 
 def await_saves(connector: Any) -> None:
     """Make a worker wait for the saves of its step, if the next one may reuse their blocks."""
     if getattr(getattr(connector, "_connector_metadata", None), _AWAITS_SAVES, False):
-        sender = connector.connector_worker.kv_send_thread
-        if sender is not None:
-            sender.request_queue.join()
+        worker = connector.connector_worker
+        # A release with that method waits by itself, before the next step.
+        if worker.kv_send_thread is not None and not hasattr(worker, "wait_for_previous_save"):
+            worker.kv_send_thread.request_queue.join()
 
 
-def _keeps_stale_ids(connector: Any) -> bool:
-    # A layerwise save has only the blocks of its own step.
-    if type(connector).__module__ != CONNECTOR_MODULE or connector.use_layerwise:
-        return False
-    return not hasattr(connector.connector_scheduler, "_sync_swa_block_ids")
+def _list_refreshed_groups(pool: Any) -> set[int]:
+    """List the groups whose current blocks the scheduler's side of the store reads by itself."""
+    return set(getattr(pool, "swa_group_ids", ())) if hasattr(pool, "_sync_swa_block_ids") else set()
 
 
 def _drop_released(known: list[int], table: list[int]) -> list[int]:

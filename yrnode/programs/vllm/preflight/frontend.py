@@ -6,6 +6,7 @@ from yrnode.config import layout
 from yrnode.config.layout import Server
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
 from yrnode.programs.vllm.spec.rank_spec import build_environment, get_request_settings
 from yrnode.programs.vllm.spec.rust_frontend import VARIABLE, is_turned_on, needs_middleware, parse_value
 
@@ -35,6 +36,9 @@ def _check_server(host: Host, server: Server) -> Finding | None:
     if is_needed:
         return Finding.blocker(NAME, f"{_CONFLICT}, which group {group} needs as prefill or decode", advice=advice)
     cost = "its interrupted streams end with an error, and its stuck requests are not retried"
+    # That frontend hashes the blocks itself, so it misses the new keys of `injected/cache_plugin/key_space.py`.
+    if any(connector.is_guarded for connector in list_group_connectors(host.cluster.groups[group])):
+        cost += "; since vLLM 0.36, it may load the corrupted blocks of a replica that has collapsed"
     # That frontend has no API keys yet. It rejects the flag, but a rank behind a relay gets the variable.
     if get_request_settings(host, host.cluster.groups[group], server)[1]:
         cost += "; with vLLM 0.23, its own ports accept requests without the API key"

@@ -1,6 +1,7 @@
 """Refuse the ranks whose release of vllm-ascend gives wrong responses or crashes with them, although nothing fails.
 
-Each row is shown by a test in tests/ascend/, on exactly its releases. docs/reference/checks.md shows the table.
+A row's range comes from the source of each release, and the tests in tests/ascend/ confirm it for those with a lab.
+docs/reference/checks.md shows the table.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.tested_combinations import parse_series
+from yrnode.config.tested_combinations import is_in_range, parse_series
 from yrnode.config.vllm_arguments import parse_number
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.preflight import model_description
@@ -42,16 +43,24 @@ class _Rank:
 
 @dataclass(frozen=True)
 class KnownFault:
-    """A combination that is wrong or crashes. `releases`: without their patch level. `cure`: names one that works."""
+    """A combination that is wrong or crashes.
+
+    `first`, `last`: the releases with the fault, without their patch level. `cure`: names one that works.
+    """
 
     subject: str
-    releases: tuple[str, ...]
+    first: str
+    last: str
     effect: str
     cure: str
     applies: Callable[[_Rank], bool]
 
+    @property
+    def releases(self) -> str:
+        return self.first if self.first == self.last else f"{self.first} to {self.last}"
+
     def is_in_release(self, release: str) -> bool:
-        return parse_series(release) in map(parse_series, self.releases)
+        return is_in_range(release, self.first, self.last)
 
 
 def _has_asynchronous_pipeline(rank: _Rank) -> bool:
@@ -78,28 +87,59 @@ def _has_layerwise_datasystem(rank: _Rank) -> bool:
     return any(store.uses_datasystem and store.extra.get("use_layerwise") for store in rank.setup.connectors)
 
 
+def _has_layerwise_recurrent_state(rank: _Rank) -> bool:
+    stores = (connector for connector in rank.setup.connectors if connector.is_guarded)
+    is_layerwise = any(store.backend == "mooncake" and store.extra.get("use_layerwise") for store in stores)
+    return is_layerwise and model_description.has_recurrent_state(rank.model)
+
+
+def _fetches_sliding_window(rank: _Rank) -> bool:
+    receivers = (connector.name for connector in rank.setup.connectors if connector.role == "kv_consumer")
+    return "MooncakeConnectorV1" in receivers and model_description.has_sliding_cache(rank.model, rank.setup.flags)
+
+
 ASYNCHRONOUS_PIPELINE = KnownFault(
     "a cache connector (kv_both) with pipeline parallelism and asynchronous scheduling",
-    ("0.23",),
+    "0.23",
+    "0.23",
     "the earlier stages never get the sampled tokens, so responses are wrong",
     "set no-async-scheduling: true in place of async-scheduling, or remove the connector",
     _has_asynchronous_pipeline,
 )
 C8_CACHE = KnownFault(
     "a cache connector (kv_both) with weights that have a C8 KV cache",
-    ("0.23", "0.26", "0.30", "0.35"),
+    "0.19",
+    "0.36",
     "a step that only decodes computes no attention, so responses are wrong",
     "remove the connector, or use weights without C8",
     _has_c8_cache,
 )
 LAYERWISE_DATASYSTEM = KnownFault(
     "the datasystem with use_layerwise",
-    ("0.35",),
+    "0.33",
+    "0.36",
     "the store rejects that after the weights have been loaded",
     "remove use_layerwise",
     _has_layerwise_datasystem,
 )
-KNOWN_FAULTS = (LAYERWISE_DATASYSTEM, ASYNCHRONOUS_PIPELINE, C8_CACHE)
+LAYERWISE_RECURRENT_STATE = KnownFault(
+    "the mooncake store with use_layerwise and a model with Mamba or linear attention",
+    "0.30",
+    "0.35",
+    "the store saves an empty block as the model's state, so a later hit gives a wrong response",
+    "remove use_layerwise",
+    _has_layerwise_recurrent_state,
+)
+# Earlier releases map the window correctly unless decode has a hit, which `hybrid_hits.py` prevents.
+SLIDING_WINDOW = KnownFault(
+    "MooncakeConnectorV1 in decode with a model that has a sliding window",
+    "0.33",
+    "0.34",
+    "a prompt that is longer than the window ends the engine",
+    "use MooncakeHybridConnector in prefill and decode, or vllm-ascend 0.35",
+    _fetches_sliding_window,
+)
+KNOWN_FAULTS = (LAYERWISE_DATASYSTEM, LAYERWISE_RECURRENT_STATE, SLIDING_WINDOW, ASYNCHRONOUS_PIPELINE, C8_CACHE)
 
 
 def check_known_faults(context: PreflightContext) -> list[Finding]:
@@ -121,7 +161,7 @@ def _list_findings(context: PreflightContext) -> Iterator[Finding]:
                 message = f"{subject}: on {ASCEND} {release}, {fault.effect}"
                 yield context.refuse(setup.group, NAME, message, fault.cure)
             elif not parse_series(release):
-                message = f"{subject}: on {ASCEND} {', '.join(fault.releases)}, {fault.effect}"
+                message = f"{subject}: on {ASCEND} {fault.releases}, {fault.effect}"
                 yield Finding.warning(NAME, f"{message}; its release is not known", advice=fault.cure)
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from yrnode.config.vllm_arguments import parse_number
 from yrnode.process.paths import open_regular
 from yrnode.programs.vllm.preflight import model_files
 
@@ -88,3 +89,21 @@ def is_pooling(model: ModelDescription, flags: Mapping[str, Any]) -> bool:
 
 def has_hybrid_cache(model: ModelDescription, flags: Mapping[str, Any]) -> bool:
     return model_files.is_hybrid(model.config) and not flags.get("disable-hybrid-kv-cache-manager")
+
+
+def has_recurrent_state(model: ModelDescription) -> bool:
+    """Whether some layers keep a state instead of keys and values, as Mamba and linear attention do."""
+    return model_files.has_recurrent_layers(model_files.get_text_config(model.config))
+
+
+def has_sliding_cache(model: ModelDescription, flags: Mapping[str, Any]) -> bool:
+    """Whether a prompt can be so long that vLLM drops the blocks before a sliding window."""
+    config = model_files.get_text_config(model.config)
+    window = model_files.get_sliding_window(config)
+    if not window or flags.get("disable-sliding-window"):
+        return False
+    # Without that manager, vLLM keeps all blocks in each layer of a hybrid model.
+    if model_files.is_hybrid(config) and not has_hybrid_cache(model, flags):
+        return False
+    lengths = (parse_number(each, 0) for each in (flags.get("max-model-len"), config.get("max_position_embeddings")))
+    return next((length > window for length in lengths if length > 0), True)

@@ -34,10 +34,12 @@ _MAX_NAMED_FILES = 3
 _EXPERT_KEYS = ("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
 _LAYER_LISTS = ("layer_types", "layers_block_type", "attn_type_list", "hybrid_layer_pattern", "compress_ratios")
 """Each has the kind of attention of every layer."""
-_HYBRID_KEYS = (
+_RECURRENT_KEYS = (
     *("linear_attn_config", "linear_conv_kernel_dim", "mamba_d_state", "hybrid_override_pattern"),
-    *("full_attention_interval", "full_attn_idxs", "layer_group_size", "sliding_window_pattern"),
+    *("full_attention_interval", "full_attn_idxs", "layer_group_size"),
 )
+_RECURRENT_LAYERS = ("linear_attention", "mamba", "conv")
+_HYBRID_KEYS = (*_RECURRENT_KEYS, "sliding_window_pattern")
 _HYBRID_TYPES = ("gemma2", "gemma3_text", "llama4_text")
 """Their config.json may leave the layers with a sliding window or chunked attention to the defaults."""
 _TEXT_PARTS = ("text_config", "llm_config", "language_config", "thinker_config")
@@ -132,6 +134,21 @@ def is_hybrid(config: Mapping[str, Any]) -> bool:
     if lists := [kinds for kinds in map(config.get, _LAYER_LISTS) if isinstance(kinds, list)]:
         return any(kind != kinds[0] for kinds in lists for kind in kinds)
     return config.get("model_type") in _HYBRID_TYPES or any(config.get(key) for key in _HYBRID_KEYS)
+
+
+def has_recurrent_layers(text_config: Mapping[str, Any]) -> bool:
+    lists = (kinds for kinds in map(text_config.get, _LAYER_LISTS) if isinstance(kinds, list))
+    is_listed = any(kind in _RECURRENT_LAYERS for kinds in lists for kind in kinds)
+    return is_listed or any(map(text_config.get, _RECURRENT_KEYS))
+
+
+def get_sliding_window(text_config: Mapping[str, Any]) -> int:
+    """Return its number of tokens, or 0 if no layer has one. Qwen's files name a window that they do not use."""
+    window = text_config.get("sliding_window")
+    kinds = text_config.get("layer_types")
+    has_only_other_layers = isinstance(kinds, list) and {*map(str, kinds)} <= {"full_attention", *_RECURRENT_LAYERS}
+    is_used = text_config.get("use_sliding_window") is not False and not has_only_other_layers
+    return window if is_used and isinstance(window, int) else 0
 
 
 def get_text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:

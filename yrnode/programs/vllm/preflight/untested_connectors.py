@@ -9,7 +9,15 @@ from functools import cache
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import CPU_STORE, KINDS, Connector, ConnectorKind
 from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
-from yrnode.config.tested_combinations import STORE_CONNECTOR, Combination, Gap, Trait, find_gap, parse_series
+from yrnode.config.tested_combinations import (
+    STORE_CONNECTOR,
+    Combination,
+    Gap,
+    Trait,
+    find_gap,
+    has_lab,
+    parse_series,
+)
 from yrnode.config.vllm_arguments import parse_number
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
@@ -20,7 +28,6 @@ from yrnode.programs.vllm.preflight.rank_setup import ASCEND, RankSetup, read_ra
 
 NAME = "connectors"
 STORE_NAME = "failed cache loads"
-_DEFAULT_STORE = "mooncake"
 _SEE_TABLE = "docs/reference/ranks.md lists the tested combinations"
 _CURES = {
     Trait.ASYNC: "remove load_async",
@@ -45,7 +52,10 @@ def check_connectors(context: PreflightContext) -> list[Finding]:
     models = {context.host.cluster.groups[setup.group].model for setup in setups}
     if not all(read_model(model).config for model in models):
         return [Finding.not_applicable(NAME, f"the kind of model is not known without its config.json; {_SEE_TABLE}")]
-    return [Finding.ok(NAME, "ranks receive KV blocks only in tested ways")] if setups else []
+    message = "ranks receive KV blocks only in tested ways"
+    if between := sorted({release for release in releases.values() if not has_lab(release)}):
+        message += f"; those tests have run on releases before and after {ASCEND} {', '.join(between)}, but not on it"
+    return [Finding.ok(NAME, message)] if setups else []
 
 
 def warn_of_untested(cluster: Cluster, setups: Iterable[RankSetup], read: ModelReader = read_model) -> Finding | None:
@@ -77,9 +87,7 @@ def _list_combinations(cluster: Cluster, setup: RankSetup, read: ModelReader) ->
         # A rank that only saves blocks computes on none of them. The demo's store runs without vllm-ascend.
         if (is_store and not connector.reads_cache) or connector.name == CPU_STORE:
             continue
-        store = (
-            str(connector.extra.get("backend", _DEFAULT_STORE)).lower() if connector.name == STORE_CONNECTOR else ""
-        )
+        store = connector.backend if connector.name == STORE_CONNECTOR else ""
         traits = _find_rank_traits(cluster, setup, connector, read)
         traits |= _find_store_traits(setup, connector) if is_store else _find_transfer_traits(setup, connector)
         present = frozenset(trait for trait, is_present in traits.items() if is_present)
