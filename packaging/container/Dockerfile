@@ -4,7 +4,7 @@
 
 # The full name of the vllm-ascend image for your NPUs. There is no default, because A2 and A3 need different ones.
 ARG BASE
-# An etcd image with etcd, etcdctl and etcdutl in /usr/local/bin. Use 3.5.3 or later: 3.5.0 to 3.5.2 can lose data.
+# An etcd image with etcd, etcdctl and etcdutl in /usr/local/bin. Use 3.5.37 or a later 3.5.
 ARG ETCD
 
 FROM ${ETCD} AS etcd

@@ -16,13 +16,14 @@ import pytest
 from tests.support import netns
 from tests.support.cluster import cluster
 from tests.support.cluster_file import DEFAULT_SECURITY, address, cluster_file, fake_group, free_everywhere, node_file
-from tests.support.etcd import encoded, post
+from tests.support.etcd import ETCD_35, encoded, post
 from tests.support.etcd_nodes import NODES, has_all_members
 from tests.support.node import BIN, RunningNode, manage, yrnode
 from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.waiting import scale
 from yrnode.model.named_key import NamedKey
+from yrnode.programs.etcd.certificate_authority import issue_certificates
 from yrnode.store import codec
 from yrnode.store.keys import ClusterKeys
 
@@ -94,6 +95,33 @@ def test_several_nodes_are_refused_until_the_named_command_has_run():
         shutil.rmtree(nodes["n0"].home)
         nodes["n0"].start()
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
+
+
+@contextlib.contextmanager
+def start_with_second_addresses(changes):
+    """The kernel takes the first address of a subnet as the source of a connection."""
+    file = cluster_file(3, at=netns.address, first=7000).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES, **changes})
+    with manage(netns.NetCluster(file, NODES)) as nodes:
+        assert [node.process.wait(scale(60)) for node in nodes.nodes.values()] == [2, 2, 2]
+        for at, node in enumerate(nodes.nodes.values()):
+            node.namespace.run("ip", "address", "flush", "dev", "eth0")
+            for each in (netns.address(at + 10), netns.address(at)):
+                node.namespace.run("ip", "address", "add", f"{each}/24", "dev", "eth0")
+        issue_certificates(nodes.dir / "ca", {"../certs": list(map(netns.address, range(3)))})
+        nodes.start()
+        yield nodes
+
+
+def test_hosts_with_a_second_address_get_a_quorum():
+    with start_with_second_addresses({}) as nodes:
+        nodes.wait("three members", lambda: has_all_members(nodes), 120)
+
+
+def test_the_status_shows_why_members_reject_each_other():
+    changes = {"etcd.args": {"experimental-peer-skip-client-san-verification": "false"}, "bin.etcd": ETCD_35}
+    rejection = re.compile(r'"10\.77\.0\.1[123]" does not match any of')
+    with start_with_second_addresses(changes) as nodes:
+        nodes.wait("etcd's error", lambda: rejection.search(nodes["n0"].cli("status").stdout), 60)
 
 
 def test_nodes_on_one_machine_need_no_command():

@@ -17,6 +17,8 @@ CERT = "node.crt"
 KEY = "node.key"
 CERTIFICATE_DNS_NAME = "localhost"
 """The DNS name in the certificates of all nodes that `yrnode certs` creates."""
+AUTHORITY_NAME = "yrnode CA"
+"""The common name of each CA that yrnode creates."""
 
 _ENDPOINT = re.compile(r"https?://([^/\s@:]+|\[[0-9a-fA-F:]+\]):([0-9]{1,5})")
 

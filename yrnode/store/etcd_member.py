@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
+import ssl
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -35,6 +37,7 @@ TIMEOUT_S = 1.0
 CHANGE_TIMEOUT_S = 5.0
 _MAX_REPLY_BYTES = 256 * 1024
 _MAX_VERSIONS_BYTES = 512
+_OPENSSL_CODES = re.compile(r"\[SSL[^]]*\] | \(_ssl\.c:\d+\)")
 
 
 @dataclass(frozen=True)
@@ -71,13 +74,18 @@ class EtcdMemberClient:
         # A login needs a quorum, but `is_responding` must work without one.
         self._transport_without_user = HttpTransport(unused, TIMEOUT_S, replace(credentials, user="", password=""))
         self._session: aiohttp.ClientSession | None = None
+        self.refusals: dict[str, str] = {}
+        """By the URL of a peer port: why its last query has failed, if it is open but a side has refused TLS."""
 
     async def query_peer_port(self, url: str) -> PeerPortReply | None:
         """Read what answers on a peer port. Needs no quorum. Return None if neither etcd nor yrnode answers."""
         try:
-            return await run_with_timeout(self._read_peer_port(url), TIMEOUT_S)
-        except (aiohttp.ClientError, asyncio.TimeoutError, OSError, *wire.MALFORMED):
+            reply = await run_with_timeout(self._read_peer_port(url), TIMEOUT_S)
+        except (aiohttp.ClientError, asyncio.TimeoutError, OSError, *wire.MALFORMED) as e:
+            self.refusals[url] = _describe_refusal(e) if url.startswith("https:") else ""
             return None
+        self.refusals.pop(url, None)
+        return reply
 
     async def get_active_cluster(self, node: str, url: str, key: str) -> ActiveEtcdCluster | None:
         """Read the cluster of the member at this client URL. Return None without a quorum.
@@ -211,6 +219,19 @@ class MembershipAnnouncer:
             await run_with_timeout(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S)
             writer.write(self._response)
             await run_with_timeout(writer.drain(), TIMEOUT_S)
+
+
+def _describe_refusal(error: BaseException) -> str:
+    """Return how TLS has failed, or an empty string for any other error."""
+    causes = [error]
+    while causes[-1].__cause__ is not None:
+        causes.append(causes[-1].__cause__)
+    if tls_error := next((each for each in reversed(causes) if isinstance(each, ssl.SSLError)), None):
+        return _OPENSSL_CODES.sub("", str(tls_error))
+    # etcd tests the source address after the handshake, and so cannot send an alert.
+    if any(isinstance(each, aiohttp.ServerDisconnectedError | ConnectionResetError) for each in causes):
+        return "closed without a response; the log of that etcd may have the reason"
+    return ""
 
 
 def _parse_members(response: Json) -> tuple[int, tuple[EtcdMemberEntry, ...]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -53,7 +54,7 @@ async def context(trio: list[Etcd], client: EtcdMemberClient) -> AsyncIterator[C
 async def check_quorum(trio: list[Etcd], context: CheckContext) -> CheckResult:
     """As on the first member's node. The others are n1 and n2."""
     own_url, *others = map(get_peer_url, trio)
-    params = {"peer": own_url, "others": {f"n{i}": url for i, url in enumerate(others, 1)}}
+    params = {"peer": own_url, "others": {f"n{i}": url for i, url in enumerate(others, 1)}, "log": os.devnull}
     return await EtcdQuorumCheck(CheckSpec("quorum", period_s=1.0, timeout_s=3.0, params=params), context).probe(
         SUBJECT
     )

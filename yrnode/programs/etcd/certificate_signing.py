@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from yrnode.config.etcd import CERTIFICATE_DNS_NAME
+from yrnode.config.etcd import AUTHORITY_NAME, CERTIFICATE_DNS_NAME
 from yrnode.config.layout import LOOPBACK
 from yrnode.model.errors import UsageError
 
@@ -26,7 +26,7 @@ BACKDATING = timedelta(days=1)
 FOREVER = (datetime(1970, 1, 1, tzinfo=timezone.utc), datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc))
 """The validity of the certificates that a daemon creates, so that neither time nor a wrong clock makes them fail."""
 Period = tuple[datetime, datetime]
-_AUTHORITY = x509.Name.from_rfc4514_string("CN=yrnode CA")
+_AUTHORITY = x509.Name.from_rfc4514_string(f"CN={AUTHORITY_NAME}")
 _NODE = x509.Name.from_rfc4514_string("O=yrnode")
 """It has no CN, because etcd's gateway rejects a client certificate that has one while users are enabled."""
 

@@ -9,13 +9,16 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 
 from yrnode.model.check_params import EtcdParams, QuorumParams
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.units import MB
 from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error
+from yrnode.programs.etcd.rejections import LoggedRejections, describe_refusals
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.operations import Alarm, Status
 from yrnode.util.timing import run_with_timeout
@@ -48,20 +51,36 @@ class EtcdReadCheck(Check):
 
 
 class EtcdQuorumCheck(Check):
-    """Whether enough members are available."""
+    """Whether enough members are available. While one is missing, its result names any rejection between them."""
 
     params: QuorumParams
+    _log: LoggedRejections | None = None
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
+        result, is_complete = await self._count_members()
+        client = self.context.member_client
+        if is_complete or client is None:
+            self._log = None
+            return result
+        if self._log is None or self._log.instance != subject.instance:
+            self._log = LoggedRejections(Path(self.params["log"]), subject.instance)
+        rejection = await self.lane.run(self._log.read_rejection) or describe_refusals(client, self.params["others"])
+        if not rejection:
+            return result
+        measurements: Measurements = {**result.measurements, "rejected": 1.0}
+        return replace(result, detail=f"{result.detail}; {rejection}", measurements=measurements)
+
+    async def _count_members(self) -> tuple[CheckResult, bool]:
+        """Return the result, and whether all members are available and have their votes."""
         client = self.context.member_client
         own_url = self.params["peer"]
         others = self.params["others"]
         own = None if client is None else await client.query_peer_port(own_url)
         if client is None or own is None or not own.members:
-            return unknown("this member's peer port does not respond")
+            return unknown("this member's peer port does not respond"), False
         voters = [member for member in own.members if not member.is_learner]
         if any(own_url in member.peer_urls for member in own.members if member.is_learner):
-            return fail("is a learner, and gets its vote when it has copied the data", waits=1.0)
+            return fail("is a learner, and gets its vote when it has copied the data", waits=1.0), False
         # The only voter may still be listed at an earlier address.
         members = {m.peer_urls[0]: m.label for m in voters if own_url not in m.peer_urls and len(voters) > 1}
         names = {url: node for node, url in others.items()}
@@ -75,14 +94,14 @@ class EtcdQuorumCheck(Check):
         for cluster_id, nodes in foreign.items():
             if len(nodes) >= get_quorum_size(len(others) + 1):
                 detail = f"member of cluster {own.cluster_id:x}, but {', '.join(nodes)} are in cluster {cluster_id:x}"
-                return fail(detail, foreign_members=float(len(nodes)))
+                return fail(detail, foreign_members=float(len(nodes))), False
         available_urls = {url for url, port in ports.items() if port and port.cluster_id == own.cluster_id}
         missing = [name for url, name in names.items() if url in members and url not in available_urls]
         size = 1 + len(members)
         available = f"{size - len(missing)} of {size} members available"
         if size - len(missing) < get_quorum_size(size):
-            return fail(f"waits for {', '.join(missing)}: no quorum, {available}", waits=1.0)
-        return ok(available + (f", missing: {', '.join(missing)}" if missing else ""))
+            return fail(f"waits for {', '.join(missing)}: no quorum, {available}", waits=1.0), False
+        return ok(available + (f", missing: {', '.join(missing)}" if missing else "")), not missing
 
 
 class EtcdWriteCheck(Check):

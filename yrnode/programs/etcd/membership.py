@@ -33,14 +33,16 @@ from yrnode.model.etcd_member import (
 from yrnode.model.event import EventType
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING, ComponentState
+from yrnode.model.spec import ComponentSpec
 from yrnode.policy.components import etcd_member as policy
 from yrnode.policy.components import etcd_nodes
 from yrnode.process import json_file
 from yrnode.process.instance import Instance
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
-from yrnode.programs.etcd import etcd_data_dir, etcd_wal, program_choice
+from yrnode.programs.etcd import etcd_data_dir, etcd_wal, program_choice, source_addresses
 from yrnode.programs.etcd.member_list import EtcdContext, MemberList
+from yrnode.programs.etcd.rejections import describe_refusals
 from yrnode.store import codec
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
@@ -109,6 +111,7 @@ class EtcdMembership(LifecycleHooks):
         self._reported_message = ""
         self._port_statuses: dict[str, PeerPortStatus] = {}
         self._unreachable_since: dict[str, float] = {}
+        self._added_flags: tuple[str, ...] = ()
 
     def extend_check_context(self, context: CheckContext) -> CheckContext:
         """Give the checks their own clients of etcd. The checks of this member need clients that talk to it alone."""
@@ -121,7 +124,11 @@ class EtcdMembership(LifecycleHooks):
             StartCondition(self._prepare_newcomer),
             StartCondition(self._prepare_member, MAX_DELAY_S),
             StartCondition(self._choose_program),
+            StartCondition(self._choose_flags),
         ]
+
+    def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
+        return replace(spec, argv=(*spec.argv, *self._added_flags))
 
     async def _find_successor(self) -> Cause | None:
         was_alone = len(self._members.peer_urls) == 1
@@ -170,7 +177,7 @@ class EtcdMembership(LifecycleHooks):
                 is_waiting = step.operation is EtcdMemberOperation.WAIT
                 await (self._announce_membership(view) if is_waiting else self._announcer.stop_announcing())
                 if is_waiting:
-                    self._report_waiting(step.cause)
+                    self._report_waiting(self._add_refusals(step.cause))
                     await asyncio.sleep(MIN_DELAY_S)
                     continue
                 if step.operation in STARTS:
@@ -209,6 +216,13 @@ class EtcdMembership(LifecycleHooks):
         if program != (first := spec.program_choices[0]):
             log.warning("etcd: starting %s, because %s has an unknown or incompatible version", program, first)
         return await asyncio.to_thread(program_choice.check_data, program, spec.env, self._data_dir)
+
+    async def _choose_flags(self) -> None:
+        """Choose the flags that depend on the program's version. No revision has them, so they need no rollout."""
+        spec = self._view.spec
+        program = tuple(self.argument_values.get(word, word) for word in spec.program)
+        arguments = spec.argv[len(program) :]
+        self._added_flags = await asyncio.to_thread(source_addresses.choose_flags, program, arguments, spec.env)
 
     async def _prepare_single_member(self) -> None:
         """Prepare the start of the only member.
@@ -292,6 +306,12 @@ class EtcdMembership(LifecycleHooks):
             await self._announcer.announce(policy.choose_membership_notice(view))
         except OSError as e:
             log.warning("etcd: cannot listen on the peer port while waiting for other members: %s", e.strerror)
+
+    def _add_refusals(self, cause: Cause) -> Cause:
+        """Add why other nodes count as unreachable although their ports are open."""
+        others = {node: url for node, url in self._members.peer_urls.items() if node != self._node}
+        refusals = describe_refusals(self._member_client, others)
+        return replace(cause, detail="; ".join(filter(None, (refusals, cause.detail))))
 
     def _report_waiting(self, cause: Cause) -> None:
         if self._view.state is ComponentState.CLEANING:

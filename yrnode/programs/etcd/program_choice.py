@@ -109,17 +109,24 @@ def find_drawbacks(version: str, data_version: str, last_version: str) -> Drawba
 
 
 def _read_program_version(program: str, env: Mapping[str, str]) -> str:
-    """Return the program's version, or an empty string if it reports none.
-
-    Root does not run a program that every user can change.
-    """
+    """Return the result of `query_version`, which is kept until the file changes."""
     try:
         status = os.stat(program)
     except OSError:
         return ""
     key = program, status.st_ino, status.st_ctime_ns
-    if key not in _known_versions and not find_world_writable_files(Path(program)):
-        variables = {**filter_environment(env), **build_platform_variables(), "PYTHONDONTWRITEBYTECODE": "1"}
-        if found := VERSION_LINE.search(run_command([program, "--version"], variables, VERSION_TIMEOUT_S).output):
-            _known_versions[key] = found[1]
+    if key not in _known_versions and (version := query_version([program], env)):
+        _known_versions[key] = version
     return _known_versions.get(key, "")
+
+
+def query_version(command: Sequence[str], env: Mapping[str, str]) -> str:
+    """Return the version of the etcd that the command starts, or an empty string if it reports none.
+
+    Root does not run a program that every user can change.
+    """
+    if find_world_writable_files(Path(command[0])):
+        return ""
+    variables = {**filter_environment(env), **build_platform_variables(), "PYTHONDONTWRITEBYTECODE": "1"}
+    found = VERSION_LINE.search(run_command([*command, "--version"], variables, VERSION_TIMEOUT_S).output)
+    return found[1] if found else ""
