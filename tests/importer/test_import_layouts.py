@@ -397,3 +397,26 @@ def test_the_script_of_either_datasystem_fits_either_one(convert: Import, tmp_pa
     )
     assert found["bin"]["dscli"] == str(dscli)
     assert (found["datasystem"]["remote_h2d"], found["datasystem"].get("coordinator_port")) == ([0, 1], port)
+
+
+@pytest.mark.parametrize(
+    ("lines", "keys"),
+    [
+        (
+            f"dscli start -c --coordinator_address {A}:31600 --node_timeout_s 20 --node_dead_timeout_s=50\n"
+            f"dscli start -w {WORKER} --coordinator_address $COORDINATOR",
+            {"coordinator_port": 31600, "node_timeout": "20s", "node_dead_timeout": "50s"},
+        ),
+        (f"dscli start -a {WORKER} --coordinator_address $HOST:31600", {"coordinator_port": 31600}),
+        (f"dscli start -w {WORKER} {COORDINATOR} --health_check_path /tmp/healthy", {}),
+        (f"dscli start -w {WORKER} {COORDINATOR} --ascend_device_ids ''\ndscli query cluster {COORDINATOR}", {}),
+    ],
+)
+def test_what_is_kept_of_a_script_with_a_coordinator(convert: Import, lines: str, keys: dict[str, Any]) -> None:
+    found = convert({f"{A}/start.sh": f"{lines}\nvllm serve /m"})
+    assert found["datasystem"] == {"port": 31501, "shared_memory": "4096MB", **keys}
+
+
+def test_unknown_npus_of_a_worker_do_not_become_a_flag_that_yrnode_refuses(convert: Import) -> None:
+    lines = f"dscli start -w {WORKER} {COORDINATOR} --ascend_device_ids $NPUS\nvllm serve /m"
+    assert "args" not in convert({f"{A}/start.sh": lines}, note="set datasystem.remote_h2d")["datasystem"]

@@ -7,7 +7,7 @@ from yrnode.config.yaml import KeyPath
 from yrnode.importer.etcd_and_worker import EtcdCommand
 from yrnode.importer.flags import parse_host_port
 from yrnode.importer.groups import YamlTable
-from yrnode.importer.model import partial_values
+from yrnode.importer.model import coordinator, partial_values
 from yrnode.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.importer.model.started_process import is_address
 from yrnode.importer.next_steps import SEVERAL_MEMBERS
@@ -56,7 +56,16 @@ class ServiceSections:
         if first.keys.get("huge_pages") and args.get("arena_per_tenant") == "1":
             # yrnode sets it itself with huge pages.
             del args["arena_per_tenant"]
-        return {**_port_entry("port", port, WORKER_PORT), **first.keys, **({"args": args} if args else {})}
+        keys = {**_port_entry("port", port, WORKER_PORT), **self._build_coordinator_keys(), **first.keys}
+        return {**keys, **({"args": args} if args else {})}
+
+    def _build_coordinator_keys(self) -> YamlTable:
+        """Build the keys from the first coordinator. Without one, its port comes from the workers."""
+        coordinators = self.contents.coordinators
+        ports = [*(each.port for each in coordinators), *(each.coordinator_port for each in self.contents.workers)]
+        port = next((port for port in ports if port is not None), None)
+        timeouts = coordinators[0].timeouts if coordinators else {}
+        return {**_port_entry("coordinator_port", port, coordinator.PORT), **timeouts}
 
     def build_etcd(self) -> YamlTable:
         workers = self.contents.workers

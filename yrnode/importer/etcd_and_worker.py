@@ -22,6 +22,8 @@ _WORKER_DIRECTORIES = (
     *("liveness_check_path", "health_check_path", "ready_check_path", "log_dir", "rocksdb_store_dir"),
     *("unix_domain_socket_dir", "monitor_config_file"),
 )
+_TIMEOUT_FLAGS = ("node_timeout_s", "node_dead_timeout_s")
+_DEVICE_IDS = re.compile(r"[0-9]{1,4}(,[0-9]{1,4})*")
 _URL_FLAGS = ("advertise-client-urls", "initial-advertise-peer-urls", "listen-client-urls", "listen-peer-urls")
 _ETCD_DROPPED = {
     "name": "yrnode names each member after its node",
@@ -62,8 +64,18 @@ class WorkerCommand:
     port: int | None
     etcd: list[HostPort]
     keys: dict[str, Any] = field(default_factory=dict)
-    """Keys of `datasystem`, except `port` and `args`."""
+    """Keys of `datasystem`, except the ports and `args`."""
     args: dict[str, str] = field(default_factory=dict)
+    coordinator_port: int | None = None
+
+
+@dataclass
+class CoordinatorCommand:
+    """One coordinator of the datasystem. yrnode starts its own, so only these settings are kept."""
+
+    port: int | None
+    timeouts: dict[str, str]
+    """Keys of `datasystem`. The coordinator decides with them when a worker is dead."""
 
 
 def is_etcd_command(words: Sequence[str]) -> bool:
@@ -116,6 +128,13 @@ def _find_port(source: ScriptLine, urls: tuple[str, str], notes: ImportNotes) ->
     return ports[0] if ports else None
 
 
+def parse_coordinator_command(process: StartedProcess) -> CoordinatorCommand:
+    flags = ParsedFlags([_normalize_flag(word) for word in process.argv])
+    seconds = {name.removesuffix("_s"): flags.pop_number(name) for name in _TIMEOUT_FLAGS}
+    timeouts = {key: f"{value}s" for key, value in seconds.items() if value is not None}
+    return CoordinatorCommand(_parse_first_port(flags.pop_text("coordinator_address")), timeouts)
+
+
 def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerCommand:
     source = process.source
     words = process.argv
@@ -147,7 +166,11 @@ def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerC
         elif any(fnmatchcase(f"--{name}", pattern) for pattern in coordinator.FLAGS):
             notes.dropped.add(source, format_flag(name, value), coordinator.REPLACED)
             if name == "coordinator_address":
-                _keep_coordinator_port(worker, text)
+                worker.coordinator_port = _parse_first_port(text)
+        elif name == "ascend_device_ids" and not _DEVICE_IDS.fullmatch(text):
+            if text:
+                reason = "omitted because it is not a known list of numbers; set datasystem.remote_h2d"
+                notes.unresolved.add(source, format_flag(name, value), reason)
         elif not partial_values.is_known(text):
             reason = "omitted because its value is not known; add it to datasystem.args"
             notes.unresolved.add(source, format_flag(name, value), reason)
@@ -156,10 +179,8 @@ def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerC
     return worker
 
 
-def _keep_coordinator_port(worker: WorkerCommand, addresses: str) -> None:
-    _, port = parse_host_port(addresses.split(",", maxsplit=1)[0])
-    if port not in (None, coordinator.PORT):
-        worker.keys["coordinator_port"] = port
+def _parse_first_port(addresses: str) -> int | None:
+    return parse_host_port(addresses.partition(",")[0])[1]
 
 
 def _normalize_flag(word: str) -> str:
@@ -172,11 +193,11 @@ def _add_worker_flag(worker: WorkerCommand, name: str, value: str) -> None:
     is_number = re.fullmatch(r"[0-9]{1,12}", value)
     if name == "shared_memory_size_mb" and is_number:
         worker.keys["shared_memory"] = f"{value}MB"
-    elif name in ("node_timeout_s", "node_dead_timeout_s") and is_number:
+    elif name in _TIMEOUT_FLAGS and is_number:
         worker.keys[name.removesuffix("_s")] = f"{value}s"
     elif name == "enable_huge_tlb" and value.lower() in ("true", "false", "1", "0"):
         worker.keys["huge_pages"] = value.lower() in ("true", "1")
-    elif name in coordinator.REMOTE_H2D_FLAGS and re.fullmatch(r"[0-9]{1,4}(,[0-9]{1,4})*", value):
+    elif name in coordinator.REMOTE_H2D_FLAGS and _DEVICE_IDS.fullmatch(value):
         worker.keys["remote_h2d"] = [int(device) for device in value.split(",")]
     elif name == "cluster_name":
         worker.keys["cluster_name"] = value

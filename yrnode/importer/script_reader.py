@@ -16,7 +16,7 @@ from yrnode.importer.shell.harmless import CHECKED, STOPPED
 _NO_ENV = "etcd and the worker do not get this variable; the cluster file has no key for it"
 _NOT_NEEDED = {
     "etcdctl": dict.fromkeys(("put", "get", "del", "endpoint", "version", "member"), CHECKED),
-    "dscli": {"stop": STOPPED},
+    "dscli": {"stop": STOPPED, "query": CHECKED},
     "ray": {"stop": STOPPED, "status": CHECKED, "list": CHECKED},
 }
 """The reason why yrnode does not need a command, by program and subcommand."""
@@ -29,6 +29,7 @@ class ScriptContents:
     servers: list[vllm.ServeCommand] = field(default_factory=list)
     etcds: list[etcd_and_worker.EtcdCommand] = field(default_factory=list)
     workers: list[etcd_and_worker.WorkerCommand] = field(default_factory=list)
+    coordinators: list[etcd_and_worker.CoordinatorCommand] = field(default_factory=list)
     proxies: list[proxy.ProxyCommand] = field(default_factory=list)
     services: list[StartedProcess] = field(default_factory=list)
 
@@ -53,6 +54,7 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
             contents.etcds.append(etcd_and_worker.parse_etcd_command(process, notes))
         elif coordinator.is_coordinator_command(process.argv):
             notes.dropped.add(process.source, process.text, coordinator.REPLACED)
+            contents.coordinators.append(etcd_and_worker.parse_coordinator_command(process))
         elif etcd_and_worker.is_worker_command(process.argv):
             contents.workers.append(etcd_and_worker.parse_worker_command(process, notes))
         elif proxy.is_proxy(process.argv):

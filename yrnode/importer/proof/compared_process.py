@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from yrnode.importer.model import coordinator
 from yrnode.importer.model.partial_values import OWN_ADDRESS
 from yrnode.importer.model.started_process import StartedProcess, is_address, is_python
-from yrnode.importer.proof.command_line import Settings, read_command_line, split_flags
+from yrnode.importer.proof.command_line import Settings, join_values, read_command_line, split_flags
 from yrnode.importer.proof.vllm_settings import read_vllm_settings
 from yrnode.model.routing import Role
 
@@ -30,10 +30,11 @@ _ADDRESS_SETTINGS = (
     *("--advertise-client-urls", "--worker_address"),
 )
 _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w.])")
+_REMOTE_H2D = f"--{coordinator.REMOTE_H2D_FLAGS[0]}"
 _WORKER_OPTIONS = {
     **{"--timeout": "-t", "--datasystem_home_dir": "-d", "-l": "--localalloc"},
     **dict.fromkeys(coordinator.WORKER_OPTIONS, "-w"),
-    **{f"--{name}": f"--{coordinator.REMOTE_H2D_FLAGS[0]}" for name in coordinator.REMOTE_H2D_FLAGS},
+    **{f"--{name}": _REMOTE_H2D for name in coordinator.REMOTE_H2D_FLAGS},
     **{"-N": "--cpunodebind", "-C": "--physcpubind", "-i": "--interleave", "-p": "--preferred", "-m": "--membind"},
 }
 
@@ -108,6 +109,8 @@ def _read_worker_flags(words: Sequence[str], wrappers: Sequence[str]) -> Setting
 
     numa = wrappers[1:] if wrappers and os.path.basename(wrappers[0]) == "numactl" else ()
     flags = {"--enable_huge_tlb": "false"} | read_command_line([*numa, *words], normalize_name)
+    if flags.get(_REMOTE_H2D) == join_values([""]):
+        del flags[_REMOTE_H2D]
     for name, value in flags.items():
         if name.startswith("--enable_"):
             flags[name] = {"1": "true", "0": "false"}.get(value, value.lower())
