@@ -117,11 +117,25 @@ def test_hosts_with_a_second_address_get_a_quorum():
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
 
 
+def describe_rejections(node: RunningNode) -> str:
+    problems = node.status().get("problems", ())
+    return " ".join(problem["detail"] for problem in problems if problem["kind"] == "etcd-members-rejected")
+
+
 def test_the_status_shows_why_members_reject_each_other():
     changes = {"etcd.args": {"experimental-peer-skip-client-san-verification": "false"}, "bin.etcd": ETCD_35}
     rejection = re.compile(r'"10\.77\.0\.1[123]" does not match any of')
     with start_with_second_addresses(changes) as nodes:
-        nodes.wait("etcd's error", lambda: rejection.search(nodes["n0"].cli("status").stdout), 60)
+        nodes.wait("etcd's error", lambda: rejection.search(describe_rejections(nodes["n0"])), 60)
+        with nodes["n0"].namespace.entered():
+            assert rejection.search(nodes["n0"].cli("status").stdout)
+
+        nodes["n2"].kill_everything()
+        shutil.rmtree(nodes["n2"].home)
+        issue_certificates(nodes.dir / "other-ca", {"../certs": list(map(netns.address, range(3)))})
+        nodes["n2"].start()
+        refusal = re.compile("TLS with n.*: .*(unknown ca|bad certificate)")
+        nodes.wait("the error of TLS", lambda: refusal.search(describe_rejections(nodes["n2"])), 60)
 
 
 def test_nodes_on_one_machine_need_no_command():

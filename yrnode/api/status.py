@@ -124,7 +124,7 @@ def describe_component_cause(component: ComponentView, snapshot: Snapshot) -> st
         for name in component.missing_gates[:1]:
             # "Connection refused" is normal now, but reads like a fault.
             result = component.checks[name].last_result
-            has_reason = result.measurements.get("waits") or result.measurements.get("rejected")
+            has_reason = result.measurements.get("waits") or "rejected_s" in result.measurements
             is_telling = has_reason or name == find_failing_gate(component, snapshot.now)
             awaited.append(f"check {name} ({result.detail})" if is_telling else f"check {name}")
     return "; ".join(filter(None, (text, f"waits for {', '.join(awaited)}" if awaited else "")))

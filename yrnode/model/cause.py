@@ -110,6 +110,7 @@ class Reason(OpenEnum):
     VIRTUAL_IP = "virtual-ip"  # no node holds the virtual IP, or several do
     NO_COORDINATOR = "no-coordinator"  # a worker cannot start, because too few coordinators accept connections
     WRONG_DATASYSTEM = "wrong-datasystem"  # the installed release does not fit yrnode's flags, or the other nodes
+    ETCD_MEMBERS_REJECTED = "etcd-members-rejected"  # they refuse the connections between them
 
 
 COUNTED_REASONS = frozenset(

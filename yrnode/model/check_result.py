@@ -33,7 +33,7 @@ class Measurements(TypedDict, total=False):
     """
 
     waits: float  # flag of `quorum`: the member works and waits for the others, so its start timeout is extended
-    rejected: float  # flag of `quorum`: members reject each other, and the detail has the reason
+    rejected_s: float  # `quorum`: for how long members have rejected each other. The detail has the reason
     foreign_members: float  # `quorum`: how many other nodes belong to another etcd cluster, if they are its majority
     stale_s: float  # `liveness`: since when the file has not changed, although it can be written
     timed_out: float  # flag of any check: its probe was ended at the timeout

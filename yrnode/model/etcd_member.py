@@ -12,6 +12,9 @@ from yrnode.model.limits import Id, Name
 PeerUrls = Mapping[str, str]
 """The peer URL of each node of `etcd.nodes`."""
 
+LASTING_REJECTION_S = 15.0
+"""After this time, a rejection between members is a problem. Stopping or replacing one causes a short one."""
+
 
 class EtcdDataState(str, Enum):
     """The contents of this node's data directory. etcd itself only reads the write-ahead log."""

@@ -82,7 +82,7 @@ async def test_a_rejection_is_named(tmp_path, binary, spoil, logged, refusal):
         for member in (own, other):
             stack.callback(member.kill)
             member.start(wait=False)
-        assert (await until(find_rejection, 40)).measurements == {"waits": 1.0, "rejected": 1.0}
+        assert (await until(find_rejection, 40)).measurements.keys() == {"waits", "rejected_s"}
         # Before its first start, a member has no log, and only the daemon's queries show the reason.
         assert re.match(refusal, describe_refusals(client, {"n1": other_url}))
         other.kill()

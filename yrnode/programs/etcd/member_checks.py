@@ -55,19 +55,23 @@ class EtcdQuorumCheck(Check):
 
     params: QuorumParams
     _log: LoggedRejections | None = None
+    _rejected_since: float | None = None
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         result, is_complete = await self._count_members()
         client = self.context.member_client
         if is_complete or client is None:
-            self._log = None
+            self._log = self._rejected_since = None
             return result
         if self._log is None or self._log.instance != subject.instance:
             self._log = LoggedRejections(Path(self.params["log"]), subject.instance)
         rejection = await self.lane.run(self._log.read_rejection) or describe_refusals(client, self.params["others"])
         if not rejection:
+            self._rejected_since = None
             return result
-        measurements: Measurements = {**result.measurements, "rejected": 1.0}
+        now = time.monotonic()
+        self._rejected_since = self._rejected_since or now
+        measurements: Measurements = {**result.measurements, "rejected_s": now - self._rejected_since}
         return replace(result, detail=f"{result.detail}; {rejection}", measurements=measurements)
 
     async def _count_members(self) -> tuple[CheckResult, bool]:

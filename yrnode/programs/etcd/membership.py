@@ -22,6 +22,7 @@ from typing import Any
 from yrnode.config.layout import get_etcd_client_url, get_node_directories
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import (
+    LASTING_REJECTION_S,
     EtcdDataState,
     EtcdMemberOperation,
     EtcdMemberStep,
@@ -310,8 +311,14 @@ class EtcdMembership(LifecycleHooks):
     def _add_refusals(self, cause: Cause) -> Cause:
         """Add why other nodes count as unreachable although their ports are open."""
         others = {node: url for node, url in self._members.peer_urls.items() if node != self._node}
-        refusals = describe_refusals(self._member_client, others)
-        return replace(cause, detail="; ".join(filter(None, (refusals, cause.detail))))
+        lasting = {
+            node: others[node]
+            for node, since in self._unreachable_since.items()
+            if node in others and time.monotonic() - since >= LASTING_REJECTION_S
+        }
+        is_lasting = bool(describe_refusals(self._member_client, lasting))
+        detail = "; ".join(filter(None, (describe_refusals(self._member_client, others), cause.detail)))
+        return replace(cause, reason=Reason.ETCD_MEMBERS_REJECTED if is_lasting else cause.reason, detail=detail)
 
     def _report_waiting(self, cause: Cause) -> None:
         if self._view.state is ComponentState.CLEANING:

@@ -10,15 +10,13 @@ from pathlib import Path
 from yrnode.model.grouping import group_pairs
 from yrnode.model.json_text import parse_object
 from yrnode.process.instance_output import OutputReader
-from yrnode.programs.etcd.source_addresses import FLAG
 from yrnode.store.etcd_member import EtcdMemberClient
 
-SHOWN_S = 15.0
+SHOWN_S = 10.0
 """For how long a logged rejection counts. A member repeats its attempts at least every 5 s."""
 _ADVICE = {
     "does not match any of": (
-        "run yrnode restart etcd on each member; with your own CA, first add that address to the certificate, "
-        f"or set {FLAG} (docs/guides/certificates.md)"
+        "run yrnode restart etcd on each member; with your own CA, first add that address to the certificate"
     ),
     "x509: certificate has expired or is not yet valid": "check the clocks, and renew the certificates",
     "x509: certificate signed by unknown authority": "give all nodes the files of one CA, and restart their etcd",
@@ -39,17 +37,18 @@ class LoggedRejections:
         self._reader = OutputReader(log_file, instance)
         self._has_begun = False
         self._found: dict[str, tuple[float, str]] = {}
-        """The time and the text of the last rejection of each kind."""
+        """The time of the last rejection of each kind, and the text of the first, so that the status stays still."""
 
     def read_rejection(self) -> str:
         """Return the most telling of the recent rejections with its advice, or an empty string. The call blocks."""
         now = time.monotonic()
         lines = self._reader.read_new_lines().splitlines()
         # The first lines may be of a fault that has ended long ago.
-        if self._has_begun:
-            self._found |= {kind: (now, text) for kind, text in find_rejections(lines).items()}
+        new = find_rejections(lines) if self._has_begun else {}
         self._has_begun = True
-        recent = {kind: text for kind, (at, text) in self._found.items() if now - at < SHOWN_S}
+        earlier = {kind: text for kind, (at, text) in self._found.items() if now - at < SHOWN_S}
+        recent = new | earlier
+        self._found |= {kind: (now, recent[kind]) for kind in new}
         return next(
             (f"etcd logs: {recent[kind]}; {advice}" for kind, advice in _ADVICE.items() if kind in recent), ""
         )

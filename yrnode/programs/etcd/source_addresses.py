@@ -14,8 +14,8 @@ from yrnode.config.etcd import AUTHORITY_NAME
 from yrnode.programs.base.preflight.versions import is_at_least, parse_version
 from yrnode.programs.etcd.program_choice import query_version
 
-FLAG = "peer-skip-client-san-verification"
-_EARLIER_FLAG = f"experimental-{FLAG}"
+_FLAG = "peer-skip-client-san-verification"
+_EARLIER_FLAG = f"experimental-{_FLAG}"
 _RENAMED_IN = "3.6.0"
 """This version accepts either name, but not both. The next one has only the new name."""
 _CA_FLAG = "--peer-trusted-ca-file="
@@ -26,7 +26,7 @@ def choose_flags(program: tuple[str, ...], arguments: tuple[str, ...], env: Mapp
 
     There are none if the operator has set that flag or uses another CA, whose certificates may identify hosts.
     """
-    if any(argument.partition("=")[0].lstrip("-") in (FLAG, _EARLIER_FLAG) for argument in (*program, *arguments)):
+    if any(argument.partition("=")[0].lstrip("-") in (_FLAG, _EARLIER_FLAG) for argument in (*program, *arguments)):
         return ()
     authority = next((each.removeprefix(_CA_FLAG) for each in arguments if each.startswith(_CA_FLAG)), "")
     if not authority or not _is_created_by_yrnode(Path(authority)):
@@ -35,7 +35,7 @@ def choose_flags(program: tuple[str, ...], arguments: tuple[str, ...], env: Mapp
     version = query_version(program, env)
     if parse_version(version) is None:
         return ()
-    return (f"--{FLAG if is_at_least(version, _RENAMED_IN) else _EARLIER_FLAG}=true",)
+    return (f"--{_FLAG if is_at_least(version, _RENAMED_IN) else _EARLIER_FLAG}=true",)
 
 
 def _is_created_by_yrnode(authority: Path) -> bool:
