@@ -90,6 +90,26 @@ async def test_a_rejection_is_named(tmp_path, binary, spoil, logged, refusal):
         assert describe_refusals(client, {"n1": other_url}) == ""
 
 
+@pytest.mark.long
+async def test_a_node_whose_own_certificate_is_refused_reports_that(tmp_path):
+    issue_certificates(tmp_path, {"n0": [], "n1": []})
+    expire_certificate(tmp_path, None)
+    ports = free_ports(1)
+    member = create_member(tmp_path / "n0", ETCD_35, ports, 0)
+    url = f"https://127.0.0.1:{ports[0]}"
+    client = EtcdMemberClient(get_credentials(tmp_path / "n1"))
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(client.close)
+        stack.callback(member.kill)
+        member.start()
+
+        async def is_named():
+            assert await client.query_peer_port(url) is None
+            return re.match("TLS with n0: .*alert.*certificate", describe_refusals(client, {"n0": url}))
+
+        await until(is_named)
+
+
 def format_entry(error, message="rejected connection on peer endpoint"):
     return json.dumps({"level": "warn", "msg": message, "remote-addr": "10.0.0.11:40000", "error": error}) + "\n"
 
