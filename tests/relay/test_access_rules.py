@@ -206,9 +206,9 @@ def test_an_entry_that_was_open_stays_so_with_a_warning(is_new, edits, is_guarde
     assert len(list_warnings(two.loaded[1])) == warns
 
 
-def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():
+def test_the_guard_keeps_the_relay_and_further_paths_need_nothing():
     two = TwoRevisions({"router.guard": True}, OLD)
-    assert not two.state.revisions.keeps_relay(two.old, two.new)
+    assert two.state.revisions.keeps_relay(two.old, two.new)
     two = TwoRevisions({"router.paths": ["/metrics", "/docs/*"]}, OLD)
     assert not two.state.revisions.is_different("router", two.old, two.new)
     assert read_rules(two)["further_paths"] == ["/metrics", "/docs/*"]
