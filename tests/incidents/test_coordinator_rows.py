@@ -28,7 +28,10 @@ client.init()
 keys = [f"value-{{number}}" for number in range({VALUES})]
 for key in keys if sys.argv[3] == "set" else ():
     client.set(key, key.encode())
-print(sum(value == key.encode() for key, value in zip(keys, client.get(keys))), flush=True)
+if sys.argv[3] == "exist":
+    print(sum(client.exist(keys)), flush=True)
+else:
+    print(sum(value == key.encode() for key, value in zip(keys, client.get(keys))), flush=True)
 os._exit(0)
 """
 
@@ -47,7 +50,7 @@ def count_values(nodes, number, verb="get"):
     argv = [sys.executable, "-c", CLIENT, address(number), str(nodes.file["datasystem"]["port"]), verb]
     env = {**os.environ, **read_key_variables(nodes["n0"].home), "DATASYSTEM_CLIENT_LOG_DIR": str(nodes.dir)}
     done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=scale(60), check=False)
-    return int(done.stdout.split()[-1]) if done.returncode == 0 else 0
+    return int(done.stdout.split()[-1]) if done.returncode == 0 else None
 
 
 def has_ring(node, workers):
@@ -67,7 +70,7 @@ def require(node, *words):
 
 @contextlib.contextmanager
 def keeping_workers_and_values(nodes):
-    assert count_values(nodes, 0, "set") == VALUES
+    nodes.wait("saved values", lambda: count_values(nodes, 0, "set") == VALUES)
     before = nodes.pids("worker") | nodes.pids("rank")
     yield
     wait_for_ring(nodes)
@@ -104,11 +107,13 @@ def test_a_worker_waits_for_a_stopped_coordinator_and_names_it(nodes):
     assert before.items() <= nodes.pids("worker").items()
 
 
-@own_row("a worker is stopped, or its node is shut down or fenced")
-def test_a_stopped_worker_is_taken_out_of_the_ring(nodes):
+@own_row("a worker is stopped, or its node is shut down")
+def test_the_values_of_a_stopped_worker_are_forgotten_and_can_be_saved_again(nodes):
+    """If they still seemed to exist, every request with that prefix would meet a failed load."""
+    nodes.wait("values on n2", lambda: count_values(nodes, 2, "set") == VALUES)
     require(nodes["n2"], "stop", "worker", "--yes")
-    nodes.wait("its removal", lambda: "worker on n2: deregistered" in nodes["n0"].output.read_text())
     nodes.wait("a smaller ring", lambda: has_ring(nodes["n0"], 2))
+    nodes.wait("no value", lambda: count_values(nodes, 0, "exist") == 0)
     nodes.wait("working keys", lambda: count_values(nodes, 1, "set") == VALUES)
     require(nodes["n2"], "start", "worker", "--yes")
     wait_for_ring(nodes)

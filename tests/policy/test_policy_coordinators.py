@@ -1,4 +1,4 @@
-"""The coordinators of datasystem 0.10: where they run, when the cache needs others, and who leaves their ring."""
+"""The coordinators of datasystem 0.10: where they run, and when the cache needs others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail
 from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration, StoredRecord
-from yrnode.model.facts import ComponentView, Connection, GroupView, NodeAbsence
+from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
@@ -60,7 +60,7 @@ def clean(view):
     return replace(view, state=S.CLEANING, cleanup_done=True)
 
 
-def snapshot(record, *views, nodes="abc", etcd="", fenced="", old="", absent="", phases=None, **fields):
+def snapshot(record, *views, nodes="abc", etcd="", fenced="", old="", absent="", **fields):
     """Node a at 100 s. `old`: the other nodes with datasystem 0.8."""
     record = replace(record, nodes=tuple(nodes))
     group = GroupView("cache", record, ("worker",), GroupKind.CACHE, tuple(nodes))
@@ -72,7 +72,7 @@ def snapshot(record, *views, nodes="abc", etcd="", fenced="", old="", absent="",
     facts = replace(facts, synced_at=100.0, group_layouts={"cache": layout}, names=names, **fields)
     present = [node for node in nodes if node not in fenced + absent]
     usual = Phase.READY if record.state is GroupState.RUNNING else Phase.CLEAN
-    reports = {n: PhaseReport(2, (phases or {}).get(n, usual), uses_coordinator=n not in old) for n in present}
+    reports = {n: PhaseReport(2, usual, uses_coordinator=n not in old) for n in present}
     reports["a"] = phase.build_report(group, facts)
     cluster = ClusterState(9, "x", {"cache": StoredRecord(record, 7)}, {"cache": reports})
     registrations = {node: NodeRegistration("i") for node in present}
@@ -197,19 +197,3 @@ def test_a_worker_of_the_other_generation_does_not_start(release, chosen, old, o
 def test_the_cache_follows_a_release_that_all_nodes_have(cluster, restarts):
     action = decide_group(snapshot(running(""), clean(worker()), **cluster))
     assert (action and action.operation) == (GroupOperation.RESTART if restarts else None)
-
-
-@pytest.mark.parametrize(
-    ("chosen", "cluster", "expected"),
-    [
-        ("a", {"phases": {"b": Phase.STOPPED, "c": Phase.STARTING}}, ["b"]),
-        ("a", {"fenced": "c"}, ["c"]),
-        ("a", {"absent": "b", "absent_nodes": {"b": NodeAbsence(0.0, connection=Connection.REFUSED)}}, ["b"]),
-        ("a", {"absent": "b", "absent_nodes": {"b": NodeAbsence(0.0, connection=Connection.ACCEPTED)}}, []),
-        ("a", {"absent": "b", "absent_nodes": {"b": NodeAbsence(0.0, connection=Connection.NO_ANSWER)}}, []),
-        ("a", {"nodes": "bac", "fenced": "c"}, []),
-        ("", {"fenced": "c"}, []),
-    ],
-)
-def test_the_first_ready_node_removes_workers_that_have_certainly_ended(chosen, cluster, expected):
-    assert coordinators.list_ended_workers(snapshot(running(chosen), **cluster)) == expected

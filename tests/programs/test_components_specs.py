@@ -249,7 +249,8 @@ def test_the_nodes_of_etcd_have_coordinators_with_the_timeouts_of_the_workers(cr
     assert {flags(specs["worker"].argv)["coordinator_address"] for specs in hosts.values()} == {addresses}
     given = flags(hosts[nodes[0]]["coordinator"].argv)
     assert given["coordinator_raft_initial_peers"] == (addresses if nodes[1:] else "")
-    assert (given["node_timeout_s"], given["node_dead_timeout_s"]) == ("55", "60")
+    assert (given["node_timeout_s"], given["node_dead_timeout_s"]) == ("20", "60")
+    assert {flags(specs["worker"].argv)["node_timeout_s"] for specs in hosts.values()} == {"20"}
 
 
 @pytest.mark.parametrize(

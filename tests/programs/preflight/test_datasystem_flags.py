@@ -13,7 +13,7 @@ from yrnode.model.cause import Reason
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.base.spec.installed_datasystem import read_installation
-from yrnode.programs.datasystem import etcd_preflight, host_checks, page_size, preflight_flags
+from yrnode.programs.datasystem import coordinator, etcd_preflight, host_checks, page_size, preflight_flags
 from yrnode.programs.datasystem.worker_spec import explain_exit
 
 PYTHON = "python{}.{}".format(*sys.version_info)
@@ -151,3 +151,22 @@ def test_a_rejected_start_names_the_releases(tmp_path, rendered, line, reason, m
     cause = explain_exit(UnexpectedExit(replace(worker, release=rendered), ProcessExit(code=1), False, [line]))
     assert cause.reason is reason
     assert message in cause.message
+
+
+@pytest.mark.parametrize(
+    ("was_ready", "line", "reason", "detail"),
+    [
+        (True, "TIME | I | coordinator_runtime.cpp:234 |   | 1:1 |  |  | started", Reason.EXITED, ""),
+        (True, "TIME | E | coordinator_main.cpp:35 |   | 1:1 |  |  | no log", Reason.EXITED, "no log"),
+        (
+            False,
+            "ERROR: unknown command line flag 'v'",
+            Reason.WRONG_DATASYSTEM,
+            "ERROR: unknown command line flag 'v'",
+        ),
+    ],
+)
+def test_the_exit_of_a_coordinator_is_explained_by_its_last_error(tmp_path, was_ready, line, reason, detail):
+    (spec,) = create(tmp_path, install(tmp_path, "0.11.0")).select_specs("coordinator")
+    cause = coordinator.explain_exit(UnexpectedExit(spec, ProcessExit(code=1), was_ready, [line]))
+    assert (cause.reason, cause.detail) == (reason, detail)

@@ -21,8 +21,9 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
 from yrnode.model.group import GroupState
-from yrnode.model.layout import find_cache
+from yrnode.model.layout import CACHE_GROUP, find_cache
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
+from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components import coordinators, mounts
 
 RING_CHECK: CheckName = "ring"
@@ -61,10 +62,13 @@ def list_silent_workers(facts: Facts) -> list[str]:
     """Return the nodes whose workers a router's node deregisters: they are absent from etcd, and do not answer.
 
     The ring drops a worker only some time after its lease has ended. Until then its keys stall the other replicas.
+    Coordinators drop such a worker by themselves.
     """
     layout = facts.router_layout
     cache = facts.group_layouts.get(find_cache(facts.group_layouts))
     if cache is None or not layout.replicas or facts.node_name not in layout.nodes or not facts.cluster_synced:
+        return []
+    if (record := get_group_record(CACHE_GROUP, facts)) and record.coordinators:
         return []
     probed = {f.node for f in facts.replica_failures if f.connection is Connection.NO_ANSWER and f.has_answered}
     return [

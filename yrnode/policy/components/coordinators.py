@@ -1,4 +1,4 @@
-"""Decide which nodes run the coordinators of datasystem 0.10, and which workers must leave their ring.
+"""Decide which nodes run the coordinators of datasystem 0.10, and when the cache needs others.
 
 Every worker and coordinator has the list of all coordinators on its command line. Two lists could mean two rings. So
 the start of the cache stores the list in its record, and all processes of that generation get that one, whatever has
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
-from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.facts import ComponentView, Facts, GroupView
+from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import CACHE_GROUP, COORDINATOR, choose_coordinators
 from yrnode.model.lifecycle import PAST_STARTUP, Tier
 from yrnode.model.revision import ConfigChange
@@ -103,24 +103,6 @@ def find_outdated_list(record: GroupRecord, facts: Facts) -> ConfigChange | None
     has_left_etcd = bool(etcd_nodes.list_members(facts)) and remaining != chosen.keys()
     is_outdated = has_left_etcd or len(remaining) < max(len(chosen), len(record.coordinators))
     return ConfigChange("coordinators", list(record.coordinators), list(chosen)) if is_outdated else None
-
-
-def list_ended_workers(facts: Facts) -> list[str]:
-    """Return the nodes whose workers have ended for a long time, if this node is to take them out of the ring.
-
-    A killed worker stays in it until its timeouts have passed, and its keys fail meanwhile.
-    """
-    cache = facts.groups.get(CACHE_GROUP)
-    if cache is None or not cache.record.coordinators or cache.record.state is not GroupState.RUNNING:
-        return []
-    reports = facts.cluster.phase_reports(CACHE_GROUP)
-    first_ready = next((node for node in cache.nodes if node in reports and reports[node].phase is Phase.READY), "")
-    if not facts.cluster_synced or first_ready != facts.node_name:
-        return []
-    stopped = {node for node, report in reports.items() if report.phase is Phase.STOPPED}
-    refusing = {node for node, absence in facts.absent_nodes.items() if absence.connection is Connection.REFUSED}
-    fenced = facts.cluster.fences.keys() - facts.cluster.nodes.keys()
-    return sorted((stopped | refusing | fenced) & {*cache.nodes, *cache.record.nodes})
 
 
 def format_addresses(coordinators: Mapping[str, str]) -> str:

@@ -16,8 +16,6 @@ from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.process.instance import Instance
 from yrnode.process.stalled_connections import end_stalled_connections, limit_silence
 from yrnode.programs.base.hooks import LifecycleHooks
-from yrnode.store.datasystem import DatasystemKeys
-from yrnode.store.etcd import Store
 
 log = logging.getLogger("yrnode.node")
 FORMER_NAMES = {
@@ -83,12 +81,3 @@ class EtcdConnectionHooks(LifecycleHooks):
         watcher = instance.main_watcher if instance.spec.keeps_state_in_etcd else None
         if watcher is not None and (count := await asyncio.to_thread(end_stalled_connections, watcher.process)):
             log.info("%s: closed %d connections that the outage had stalled; it reconnects", self._name, count)
-
-
-async def revoke_lease(store: Store, cluster_name: str, address: str) -> bool:
-    """End the registration of a worker, and return whether it had one. Raises StoreError."""
-    registration = await store.get(DatasystemKeys(cluster_name).worker(address))
-    if registration is None or not registration.lease:
-        return False
-    await store.lease_revoke(registration.lease)
-    return True
