@@ -54,7 +54,8 @@ def count_values(nodes, number, verb="get"):
 
 
 def has_ring(node, workers):
-    return check(node, "coordinator", "worker") == ("ok", f"the ring has {workers} workers")
+    found = node.component("worker").get("checks", {}).get("coordinator", {})
+    return (found.get("status"), found.get("detail")) == ("ok", f"the ring has {workers} workers")
 
 
 def wait_for_ring(nodes):
