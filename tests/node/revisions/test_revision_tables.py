@@ -392,7 +392,9 @@ def list_pending(two: TwoRevisions) -> dict[str, tuple[ConfigChange, ...]]:
 
 
 def test_new_members_make_only_the_cache_pending() -> None:
-    two = TwoRevisions(THREE, {**MORE_NODES, "etcd.nodes": ["a"]})
+    """Its workers use etcd. `test_policy_coordinators.py` has the same for coordinators."""
+    with_etcd = {"bin.dscli": "/datasystem-0.8/dscli"}
+    two = TwoRevisions(THREE | with_etcd, {**MORE_NODES, "etcd.nodes": ["a"], **with_etcd})
     old, new = (loaded.cluster for loaded in two.loaded)
     assert list_fixed_changes(old, new) == []
     assert list_pending(two) == {"cache": (ConfigChange("etcd.nodes", ["a"], ["a", "b", "c"]),)}
