@@ -18,6 +18,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import component, coordinators, phase
 from yrnode.policy.group import decision
+from yrnode.policy.group.cache_nodes import list_recorded_nodes
 from yrnode.policy.published_health import find_component_faults
 
 S = ComponentState
@@ -99,6 +100,7 @@ def decide(name, facts):
         ({"nodes": "abcd", "etcd": "bcd"}, "bcd"),
         ({"nodes": "abcdef", "etcd": "abcde"}, "abcde"),
         ({"nodes": "abcd", "etcd": "bcd", "fenced": "c"}, "bcd"),
+        ({"nodes": "abc", "etcd": "b", "fenced": "b"}, "a"),
         ({"nodes": "a"}, "a"),
         ({"nodes": "ab"}, "a"),
         ({"nodes": "abcd"}, "abc"),
@@ -150,6 +152,22 @@ def test_the_cache_keeps_its_coordinators_while_a_majority_remains(chosen, clust
     assert (action and action.operation) == (GroupOperation.RESTART if restarts else None)
     change = coordinators.find_outdated_list(running(chosen), facts)
     assert (change and "".join(change.new_value)) == pending
+
+
+@pytest.mark.parametrize(
+    ("record", "read_at", "retries"), [(running("a"), 50.0, False), (STOPPING, 50.0, True), (STOPPING, 5.0, False)]
+)
+def test_a_failed_coordinator_gets_one_attempt_when_the_cache_restarts(record, read_at, retries):
+    facts = snapshot(record, replace(coordinator(S.FAILED), since=10.0), record_read_at=read_at)
+    assert decide("coordinator", facts) == (ComponentOperation.FINISH_STOP if retries else None)
+
+
+@pytest.mark.parametrize(("chosen", "fenced", "expected"), [("a", "", "abc"), ("a", "c", "ab"), ("", "", "ab")])
+def test_an_absent_node_that_has_left_needs_a_fence_because_its_worker_would_restore_the_ring(
+    chosen, fenced, expected
+):
+    facts = snapshot(running(chosen), absent="c", fenced=fenced)
+    assert "".join(list_recorded_nodes(replace(facts.groups["cache"], nodes=("a", "b")), facts)) == expected
 
 
 def test_only_a_coordinator_of_the_record_runs():

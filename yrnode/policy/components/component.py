@@ -11,6 +11,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.policy.cluster import fences, images, operator_requests, replacements
@@ -423,6 +424,9 @@ def _decide_after_failure(component: ComponentView, facts: Facts) -> ComponentAc
     group = _get_group(component, facts)
     if group is not None and group.record.state is GroupState.STOPPING:
         cause = get_member_cause(component, group, facts)
+        return ComponentAction(ComponentOperation.FINISH_STOP, component.name, cause)
+    if coordinators.gets_new_attempt(component, facts):
+        cause = get_member_cause(component, facts.groups[CACHE_GROUP], facts)
         return ComponentAction(ComponentOperation.FINISH_STOP, component.name, cause)
     if group is not None or component.restart_request is None or find_unready_dependencies(component, facts):
         return None

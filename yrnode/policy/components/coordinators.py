@@ -32,6 +32,9 @@ def _choose(facts: Facts) -> dict[str, str]:
     addresses = facts.group_layouts[CACHE_GROUP].coordinator_addresses
     members = [node for node in etcd_nodes.list_members(facts) if node in addresses]
     workers = [node for node in addresses if node not in facts.cluster.fences]
+    if len(set(members) - facts.cluster.fences.keys()) < get_quorum_size(len(members)):
+        # A fenced node may still run its member of etcd, but it starts no coordinator.
+        members = []
     return {node: addresses[node] for node in choose_coordinators(members, workers)}
 
 
@@ -55,6 +58,12 @@ def is_starting_first(worker: ComponentView, cache: GroupView, facts: Facts) -> 
     if own is None or own is worker or not own.should_run or own.state in PAST_STARTUP:
         return False
     return facts.now < cache.record_read_at + HEAD_START_S
+
+
+def gets_new_attempt(component: ComponentView, facts: Facts) -> bool:
+    """Whether it is a coordinator that had failed before the cache began to restart."""
+    cache = facts.groups.get(CACHE_GROUP) if component.tier is Tier.COORDINATOR else None
+    return cache is not None and cache.must_stop(component) and component.since < cache.record_read_at
 
 
 def find_other_release(worker: ComponentView, facts: Facts) -> Cause | None:

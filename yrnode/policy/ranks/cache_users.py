@@ -36,7 +36,10 @@ def list_groups_without_breaker(facts: Facts) -> list[str]:
 
 
 def list_workers_lost_with_etcd(facts: Facts) -> list[str]:
-    """Return the nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
+    """Return the nodes whose workers are gone but stay in the ring.
+
+    A worker is dropped only through etcd, or by the coordinators, which have lost their majority on the same nodes.
+    """
     cache = facts.group_layouts.get(CACHE_GROUP)
     if cache is None or facts.etcd_available:
         return []
