@@ -23,7 +23,7 @@ def list_product_tables():
     with_group = {**status, "cluster_groups": {GROUP: {}}, "nodes": {NODE: node}, "peers": {}}
     tables = (
         *status_tables.list_traffic_tables(
-            {"endpoints": [], "groups": {}, "missing_nodes": {}, "clients": None, "relays": {}}
+            {"endpoints": [], "groups": {}, "missing_nodes": {}, "missing_logs": {}, "clients": None, "relays": {}}
         ),
         status_tables.build_group_table(status),
         status_tables.build_router_table(status),

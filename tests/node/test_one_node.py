@@ -195,4 +195,5 @@ def test_a_stop_leaves_no_processes_sockets_or_ports(node: RunningNode) -> None:
     assert status["cluster"] == file["cluster"]
     lines = node.output.read_text().splitlines()
     stopped = [line.split()[2] for line in lines if " stopped (generation " in line]
-    assert stopped[-2:] == ["worker", "etcd"]
+    order = [*reversed(CACHE_COMPONENTS), "etcd"]
+    assert stopped[-len(order) :] == order
