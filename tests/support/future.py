@@ -19,6 +19,7 @@ _TABLES = {
         "versions",
         "fingerprints",
         "idle_tiers",
+        "coordinators",
     ),
 }
 """Their keys are names, not fields."""

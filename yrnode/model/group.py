@@ -54,7 +54,7 @@ class GroupRecord:
     """The ID of etcd's data at the start of the cache."""
     etcd_nodes: tuple[Name, ...] = ()
     """`etcd.nodes` at the last start, in the record of the cache. A record that 0.1.0 has stored has none."""
-    coordinators: Mapping[Name, Text] = field(default_factory=dict)
+    coordinators: Mapping[Name, Text] = field(default_factory=dict, hash=False)
     """In the record of a cache that has coordinators: their addresses at the last start, by node."""
     replacements: Count = 0
     """How many replacements of nodes there had been at the last start."""

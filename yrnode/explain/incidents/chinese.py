@@ -112,6 +112,7 @@ NOTICES_ZH = {
     "requested": "{target} 仍在运行修订版本 {running}；上线已开始，将自动继续。",
     "pending": _PENDING + "。",
     "etcd-members": "{target} 的 worker 所用的 etcd 成员列表已过时，上线后更新。",
+    "coordinators": "{target} 在上线前仍使用原有的 Coordinator；上线会清空缓存。",
     "flags-checking": _PENDING + "；{node} 上的 vLLM 正在校验参数。",
     "flags-accepted": _PENDING + "；参数已通过 {node} 上 vLLM 的校验。",
     "flags-not-checked": _PENDING + "；{node} 上的 vLLM 无法校验参数。",
