@@ -43,7 +43,7 @@ def shared_memory(leader: int) -> set[str]:
 
 
 def test_each_component_has_its_user(node: Node, users: dict[str, str]) -> None:
-    assert users_of(node.pids()) == {**users, "relay": users["router"], "worker": "root"}
+    assert users_of(node.pids()) == {**users, "relay": users["router"], "coordinator": "root", "worker": "root"}
     environ = process_table.read_proc_file(f"/proc/{node.pids()[P]}/environ").decode().split("\0")
     assert {f"USER={users[P]}", f"LOGNAME={users[P]}"} <= set(environ)
     assert "HOME=/root" not in environ

@@ -210,7 +210,9 @@ def test_a_real_dscli_with_an_unknown_flag(tmp_path: Path, demo_host: Host) -> N
         pytest.skip("no dscli")
     meeting_place = "--coordinator_address" if by_name(demo_host)["worker"].uses_coordinator else "--etcd_address"
     where = ["--worker_address", f"127.0.0.1:{free_port()}", meeting_place, f"127.0.0.1:{free_port()}"]
-    argv = [dscli, "start", "-t", "30", "-d", str(tmp_path), "-w", *where, "--foo_bar", "1"]
+    # The default lies below tmp_path, which can be longer than the worker accepts. It ends before it opens a socket.
+    sockets = ["--unix_domain_socket_dir", "/tmp"]
+    argv = [dscli, "start", "-t", "30", "-d", str(tmp_path), "-w", *where, *sockets, "--foo_bar", "1"]
     done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=scale(60), check=False)
     found = explain_exit(
         "worker",

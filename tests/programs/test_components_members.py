@@ -34,6 +34,7 @@ def test_a_member_of_three(create_host: HostOf) -> None:
     assert quorum.params == {
         "peer": "http://10.0.0.2:2380",
         "others": {"n0": "http://10.0.0.1:2380", "n2": "http://10.0.0.3:2380"},
+        "log": "/var/log/yrnode/etcd.log",
     }
     assert read.params["url"] == "http://10.0.0.2:2379"
 

@@ -109,7 +109,13 @@ def test_every_problem_of_the_host_that_holds_a_start_has_an_alert():
 
 
 def test_only_failures_of_the_component_itself_count_as_restarts():
-    others = {Reason.CONFIGURATION, Reason.DATA_CORRUPTED, Reason.ETCD_MEMBERSHIP, Reason.RING_LOST}
+    others = {
+        Reason.CONFIGURATION,
+        Reason.DATA_CORRUPTED,
+        Reason.ETCD_MEMBERSHIP,
+        Reason.RING_LOST,
+        Reason.WRONG_DATASYSTEM,
+    }
     assert list_reasons(alerts()["YrnodeRestartsOften"]["expr"]) == {r.value for r in COUNTED_REASONS - others}
 
 
