@@ -227,7 +227,7 @@ def test_sigterm_stops_components_in_order_and_a_second_one_changes_nothing(node
     os.kill(init, signal.SIGTERM)
     assert node.wait_end() == 0, node.tail()
     print(f"the ordered stop took {time.monotonic() - began:.1f} s")
-    assert order_of_stops(node) == ["rank/serve/0", "worker", "etcd"]
+    assert order_of_stops(node) == ["rank/serve/0", "worker", "coordinator", "etcd"]
     assert node.left() == []
 
 
