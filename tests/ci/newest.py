@@ -44,7 +44,7 @@ def read_output(*argv):
 
 
 def read_variable(name):
-    """Return the words of a variable of the Makefile."""
+    """Return the value of a Makefile variable, split at spaces."""
     return re.search(rf"(?m)^{name} [:?]= (.*)", Path("Makefile").read_text())[1].split()
 
 

@@ -28,7 +28,7 @@ def parse_revision_text(revision: Revision, name: str, base: Path) -> ClusterFil
     router = found.cluster.router
     if router is None or not router.is_guarded_by_default:
         return found
-    # A router that has run without a relay has had an open entry, whatever the revision says.
+    # A router that has run without a relay has had an open endpoint, regardless of the revision.
     has_run_with_relay = router.is_relay or "relay" in router.model_fields_set or found.reading == RELAY_READING
     if revision.guards_entry and has_run_with_relay:
         return found
