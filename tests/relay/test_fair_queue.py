@@ -370,13 +370,23 @@ def test_a_kept_conversation_waits_longer_for_the_rank_with_its_prompt(found_ran
 def test_a_process_is_woken_while_its_turn_lasts(monkeypatch):
     turns = SharedTurns(2)
     waiting = turns.wake_socket
-    turns.publish({"blue": ClientTurn(1, 2)})
+    turns.publish({"blue": ClientTurn(0, 2, 7)})
     turns.select_row(1)
     turns.wake_others()
     assert waiting.recv(8) == b"\0"
-    assert turns.read_others() == [{hash("blue"): ClientTurn(1, 2)}]
+    assert turns.read_others() == [{hash("blue"): ClientTurn(0, 2, 7)}]
     monkeypatch.setattr(shared_turns, "TURN_LIFE_NS", 0)
     assert turns.read_others() == []
+
+
+@pytest.mark.parametrize(("change", "expected"), [(-1, 2), (0, 3), (1, 3)])
+def test_a_published_turn_advances_with_its_client_and_never_falls_back(change, expected):
+    turns = SharedTurns(2)
+    turns.add_running(7, 3)
+    turns.publish({"blue": ClientTurn(3, 100, 7)})
+    turns.select_row(1)
+    turns.add_running(7, change)
+    assert turns.read_others() == [{hash("blue"): ClientTurn(expected, 100, 7)}]
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ SLOTS = 1 << 16
 MAX_GROUPS = 1024
 TURN_LIFE_NS = 1_000_000_000
 """How long a published turn is valid, and so how long a frozen process can delay the others."""
-_TURN_WORDS = 3
+_TURN_WORDS = 4
 _MAX_WAKE_BYTES = 4096
 
 
@@ -31,6 +31,7 @@ class ClientTurn(NamedTuple):
     running: int
     since_ns: int
     """When the client began to wait, or last got a place."""
+    account: int
 
 
 class SharedTurns:
@@ -77,8 +78,13 @@ class SharedTurns:
         self._own.write({hash(group): turn for group, turn in turns.items()})
 
     def read_others(self) -> list[dict[int, ClientTurn]]:
-        """Return the turns of each other process, by the `hash` of the group."""
-        return [row.read() for row in self._others if row.has_turns]
+        """Return the turns of each other process, by the `hash` of the group.
+
+        A turn advances as soon as a request of its client ends. If it waited for its process to publish it again, two
+        processes could each find their own turn better, and both take the same place.
+        """
+        published = (row.read() for row in self._others if row.has_turns)
+        return [{group: self._advance(turn) for group, turn in turns.items()} for turns in published]
 
     def wake_others(self) -> None:
         for row in self._others:
@@ -89,6 +95,9 @@ class SharedTurns:
     def clear_wake(self) -> None:
         with contextlib.suppress(BlockingIOError):
             self._own.receiver.recv(_MAX_WAKE_BYTES)
+
+    def _advance(self, turn: ClientTurn) -> ClientTurn:
+        return turn._replace(running=min(turn.running, self.count_running(turn.account)))
 
 
 class _TurnRow:
@@ -115,4 +124,4 @@ class _TurnRow:
     def read(self) -> dict[int, ClientTurn]:
         words = self._turns[: self._length[0]].tolist()
         entries = (words[start : start + _TURN_WORDS] for start in range(0, len(words), _TURN_WORDS))
-        return {group: ClientTurn(running, since_ns) for group, running, since_ns in entries}
+        return {group: ClientTurn(*turn) for group, *turn in entries}

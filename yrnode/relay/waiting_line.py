@@ -82,7 +82,7 @@ class WaitingLine:
         """Return the oldest request of the client with the fewest running ones. The line must not be empty."""
         turns: dict[int, ClientTurn] = {}
         for account, client in self._clients.items():
-            turns[account] = ClientTurn(count_running(account), client.since_ns)
+            turns[account] = ClientTurn(count_running(account), client.since_ns, account)
             # So the search passes only clients that have a place, however many others wait.
             if not turns[account].running:
                 break
