@@ -271,6 +271,8 @@ def main():
     try:
         for name in options.subjects or SUBJECTS:
             results[name] = check_subject(SUBJECTS[name])
+    except KeyboardInterrupt:
+        results[name] = {}, "interrupted"
     finally:
         print(f"\n{format_results(results)}")
     return 0 if all(result == PASSED for _, result in results.values()) else 1

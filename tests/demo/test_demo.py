@@ -157,7 +157,7 @@ def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
 def test_the_cache_is_left_out_if_only_another_environment_has_dscli(monkeypatch, tmp_path, options) -> None:
     (tmp_path / "dscli").touch(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setattr("yrnode.demo.stack.DATASYSTEM", "not-installed")
+    monkeypatch.setattr("yrnode.demo.stack.SDK_DISTRIBUTION", "not-installed")
     stack = DemoStack(**options)
     try:
         assert not load_cluster(stack.config).datasystem.enabled

@@ -19,7 +19,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import phase
-from yrnode.policy.components.cache import is_stopping_for_new_ring
+from yrnode.policy.components.etcd_ring import is_stopping_for_new_ring
 from yrnode.policy.plan import decide_actions
 
 START = Cause(Reason.START, "first start")

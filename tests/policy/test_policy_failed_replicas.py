@@ -14,8 +14,8 @@ from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, Role
-from yrnode.policy.components.cache import list_silent_workers
 from yrnode.policy.components.component import find_unready_dependencies
+from yrnode.policy.components.etcd_ring import list_silent_workers
 from yrnode.policy.routing.backends import evaluate_backends, update_known_backends
 
 GROUPS = {"blue": ("a", "b"), "green": ("c", "d")}

@@ -21,7 +21,6 @@ from yrnode.demo.client import MODEL_NAME
 from yrnode.demo.cpu_vllm import TESTED_RELEASE, CpuVllm, find_cpu_vllm
 from yrnode.demo.hub_model import download_model
 from yrnode.demo.stack import (
-    DATASYSTEM,
     DemoStack,
     describe_missing_datasystem,
     find_own_dscli,
@@ -29,6 +28,7 @@ from yrnode.demo.stack import (
     parse_extra_flags,
     require_etcd,
 )
+from yrnode.injected.cache_plugin.bridge import SDK_DISTRIBUTION
 from yrnode.injected.cache_plugin.stores import CPU_STORE_MODULE
 from yrnode.model.errors import UsageError
 from yrnode.model.units import MB, format_size
@@ -124,11 +124,13 @@ def _find_sdk(vllm: CpuVllm) -> Path | None:
     own_version = f"{sys.version_info.major}.{sys.version_info.minor}"
     if spec and spec.submodule_search_locations and vllm.python_version == own_version:
         return Path(next(iter(spec.submodule_search_locations)))
-    own_sdk = next((each.version for each in importlib.metadata.distributions(name=DATASYSTEM)), vllm.sdk_version)
+    own_sdk = next(
+        (each.version for each in importlib.metadata.distributions(name=SDK_DISTRIBUTION)), vllm.sdk_version
+    )
     # The worker is that of yrnode's environment, and a client of another release may only time out.
     if vllm.sdk_version and vllm.sdk_version == own_sdk:
         return None
-    command = format_installation(DATASYSTEM, vllm.python)
+    command = format_installation(SDK_DISTRIBUTION, vllm.python)
     client = (
         f"datasystem {vllm.sdk_version} instead of {own_sdk}" if vllm.sdk_version else "no client of the datasystem"
     )

@@ -23,7 +23,7 @@ SECOND_READING = "0.2.0"
 THIRD_READING = "0.3.0"
 RELAY_READING = "0.7.0"
 """The reading of a text whose router gets a relay that the text does not name. It includes the other ones.
-With an earlier one, the router has run without a relay, and gets one that leaves its entry open."""
+With an earlier one, the router has run without a relay, and gets one that leaves its endpoint open."""
 READINGS = (FIRST_READING, SECOND_READING, THIRD_READING, RELAY_READING)
 """The rules by which a text becomes values, oldest first. Each is named after the release that introduced it."""
 _ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")

@@ -22,11 +22,11 @@ from yrnode.config.deploy import DSCLI
 from yrnode.config.paths import INSTALL_DIR
 from yrnode.deploy.ssh import wheels
 from yrnode.deploy.ssh.wheels import Pin, Platform
+from yrnode.injected.cache_plugin.bridge import SDK_DISTRIBUTION
 from yrnode.model.errors import CommandFailed
 from yrnode.util.shipped import PACKAGE, SHIPPED, find_shipped
 
 YRNODE = "yrnode"
-DATASYSTEM = "openyuanrong-datasystem"
 _LATEST_GLIBC = 35
 """The minor version of glibc that the wheels of the latest locked datasystem need."""
 _EARLIER_GLIBC = 34
@@ -110,9 +110,9 @@ class Bundles:
             return {}
         usable = filter(platform.can_run, path.glob("*.whl") if path.is_dir() else [path])
         named = sorted((*parse_wheel_filename(wheel.name)[:2], wheel) for wheel in usable)
-        if found := {str(version): wheel for name, version, wheel in reversed(named) if name == DATASYSTEM}:
+        if found := {str(version): wheel for name, version, wheel in reversed(named) if name == SDK_DISTRIBUTION}:
             return found
-        needed = f"{DATASYSTEM} for the ranks' {platform} with glibc 2.{platform.glibc}"
+        needed = f"{SDK_DISTRIBUTION} for the ranks' {platform} with glibc 2.{platform.glibc}"
         raise CommandFailed(f"{path}: {DSCLI} needs a wheel of {needed}, under its original file name")
 
     def _find_locked_datasystem(self, platform: Platform, release: str) -> Path:
@@ -127,16 +127,16 @@ class Bundles:
                 f"yrnode has no wheel of {subject} for {platform} with glibc 2.{platform.glibc}; {own_wheel}"
             )
         try:
-            cache = _get_cache_dir() / DATASYSTEM / release
+            cache = _get_cache_dir() / SDK_DISTRIBUTION / release
             directory = self._packages or wheels.download_wheels([pin], platform, cache)
-            return wheels.select_wheels([DATASYSTEM], [pin], platform, directory)[0]
+            return wheels.select_wheels([SDK_DISTRIBUTION], [pin], platform, directory)[0]
         except CommandFailed as e:
             if platform.glibc < _EARLIER_GLIBC:
                 raise CommandFailed(f"{e}; glibc 2.{platform.glibc} may be too old for it, so {own_wheel}") from None
             minors = (28, _EARLIER_GLIBC, _LATEST_GLIBC)
             systems = (f"--platform manylinux_2_{minor}_{platform.machine}" for minor in minors)
             options = f"--no-deps --python-version {platform.python} {' '.join(systems)}"
-            command = f"pip download {options} {DATASYSTEM}=={release}"
+            command = f"pip download {options} {SDK_DISTRIBUTION}=={release}"
             place = "put it there" if self._packages else f"pass --program {DSCLI}=FILE"
             raise CommandFailed(f"{e}; get the wheel with {command}, and {place}") from None
 
@@ -168,7 +168,9 @@ def _get_cache_dir() -> Path:
 def _list_datasystem_pins(platform: Platform) -> list[Pin]:
     """Return the locked releases that have a wheel for the platform, newest first and without their markers."""
     pins = wheels.parse_pins(find_shipped("packaging/requirements/local.txt").read_text())
-    *earlier, latest = sorted((pin for pin in pins if pin.name == DATASYSTEM), key=lambda pin: Version(pin.version))
+    *earlier, latest = sorted(
+        (pin for pin in pins if pin.name == SDK_DISTRIBUTION), key=lambda pin: Version(pin.version)
+    )
     fitting = [latest] if platform.matches(latest.marker) and platform.glibc >= _LATEST_GLIBC else []
     fitting += earlier if platform.python in _EARLIER_PYTHONS else []
     return [replace(pin, marker="") for pin in fitting]

@@ -1,13 +1,11 @@
 """Decide when all datasystem workers restart together, and when one of them may start.
 
 The workers share a ring, which they keep at their coordinators (`coordinators.py`), or before datasystem 0.10 in
-etcd. A worker restarts alone, by its own restart policy. All restart only if the ring is lost. If a worker went on
-without it, the next one to start would build a second ring beside it, without any error. They also restart if etcd
-has lost its data, because its records describe which blocks the cache may hold.
+etcd (`etcd_ring.py`). A worker restarts alone, by its own restart policy. All restart only if the ring is lost. If a
+worker went on without it, the next one to start would build a second ring beside it, without any error. They also
+restart if etcd has lost its data, because its records describe which blocks the cache may hold.
 
 Invariants:
-- The datasystem's keys in etcd are deleted in the transaction that starts the cache group. It fails if a worker that
-  may still run has a key.
 - A worker starts only if the group was started with the present data in etcd. The node must have read that after the
   worker stopped and after etcd was last unavailable.
 - While etcd is unavailable, rejects writes or has no data ID, the ring does not count as lost.
@@ -18,15 +16,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.check_result import CheckName
-from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
+from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupState
-from yrnode.model.layout import CACHE_GROUP, find_cache
-from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
-from yrnode.policy.cluster.operator_requests import get_group_record
-from yrnode.policy.components import coordinators, mounts
-
-RING_CHECK: CheckName = "ring"
+from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
+from yrnode.policy.components import coordinators, etcd_ring
 
 
 def find_failure(group: GroupView, facts: Facts) -> Cause | None:
@@ -41,41 +34,7 @@ def find_failure(group: GroupView, facts: Facts) -> Cause | None:
         return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
     if cause := coordinators.find_restart_cause(group, facts):
         return cause
-    if facts.settings.only_exits or group.record.coordinators:
-        return None
-    for name in group.members:
-        worker = facts.components[name]
-        is_working = worker.state in PAST_STARTUP and mounts.find_blocking_mount(worker, facts) is None
-        if is_working and worker.has_failed(RING_CHECK):
-            detail = worker.get_result(RING_CHECK).detail
-            return Cause(Reason.RING_LOST, "is missing in the workers' ring", detail, name)
-    return None
-
-
-def is_stopping_for_new_ring(worker: ComponentView, group: GroupView, node: str) -> bool:
-    """Whether all workers restart, and this one with them. Their blocks and their keys in etcd are then dropped."""
-    is_restart = group.record.state is GroupState.STOPPING and group.should_run
-    return is_restart and group.must_stop(worker) and node in group.nodes
-
-
-def list_silent_workers(facts: Facts) -> list[str]:
-    """Return the nodes whose workers a router's node deregisters: they are absent from etcd, and do not answer.
-
-    The ring drops a worker only some time after its lease has ended. Until then its keys stall the other replicas.
-    Coordinators drop such a worker by themselves.
-    """
-    layout = facts.router_layout
-    cache = facts.group_layouts.get(find_cache(facts.group_layouts))
-    if cache is None or not layout.replicas or facts.node_name not in layout.nodes or not facts.cluster_synced:
-        return []
-    if (record := get_group_record(CACHE_GROUP, facts)) and record.coordinators:
-        return []
-    probed = {f.node for f in facts.replica_failures if f.connection is Connection.NO_ANSWER and f.has_answered}
-    return [
-        node
-        for node, absence in facts.absent_nodes.items()
-        if node in cache.node_set and (node in probed or absence.connection is Connection.NO_ANSWER)
-    ]
+    return None if group.record.coordinators else etcd_ring.find_missing_worker(group, facts)
 
 
 def may_start_worker(worker: ComponentView, group: GroupView, facts: Facts) -> bool:

@@ -18,10 +18,8 @@ from collections.abc import Collection, Sequence
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberOperation, EtcdMemberStep, PeerUrls
 from yrnode.model.facts import ComponentView, Facts
-from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
-from yrnode.model.revision import ConfigChange
 from yrnode.policy.cluster import replacements
 from yrnode.policy.components.etcd_member import create_step, describe_members, get_quorum_size
 
@@ -99,17 +97,6 @@ def has_left(component: ComponentView, facts: Facts) -> bool:
         return False
     has_ended = component.state not in RUNNING or component.exit_cause is not None
     return has_ended or all(is_member_ready(node, facts) for node in members)
-
-
-def find_outdated_endpoints(record: GroupRecord, facts: Facts) -> ConfigChange | None:
-    """Return the change of `etcd.nodes` since the cache has started. A worker reads them only at its start."""
-    rendered = facts.revisions.rendered
-    revision = rendered.get(record.rollout.revision)
-    old = record.etcd_nodes or (revision.etcd_nodes if revision else ())
-    new = rendered[facts.revisions.current].etcd_nodes
-    if record.state is not GroupState.RUNNING or not old or set(old) == set(new):
-        return None
-    return ConfigChange("etcd.nodes", list(old), list(new))
 
 
 def describe_change(old: Collection[str], new: Collection[str]) -> str:

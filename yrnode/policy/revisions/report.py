@@ -19,7 +19,7 @@ from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.components.coordinators import find_outdated_list
-from yrnode.policy.components.etcd_nodes import find_outdated_endpoints
+from yrnode.policy.components.etcd_ring import find_outdated_endpoints
 from yrnode.policy.components.services import find_broken_service, list_dependent_groups
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.withdrawal import is_serving

@@ -11,7 +11,7 @@ from yrnode.config.datasystem import KEY_FLAGS
 from yrnode.programs.base.preflight.command import CommandResult, run_command
 from yrnode.programs.base.preflight.finding import Executable, Finding, PreflightContext
 from yrnode.programs.base.preflight.program_versions import check_version
-from yrnode.programs.base.spec.installed_datasystem import Installation, find_installation
+from yrnode.programs.base.spec.installed_datasystem import Installation, find_installation, parse_release
 from yrnode.programs.datasystem import coordinator, page_size
 from yrnode.programs.datasystem.worker_spec import OWN_FLAGS
 
@@ -91,8 +91,8 @@ def _check_values(subject: str, program: Path, args: Mapping[str, str]) -> Itera
 
 def _evaluate_wrapper(result: CommandResult) -> list[Finding]:
     """Refuse a dscli whose package was not found, if it needs the coordinator in that package."""
-    match = re.search(r"dscli\s+((\d+)\.(\d+)\S*)", result.output)
-    if match is None or (int(match[2]), int(match[3])) < _FIRST_WITH_COORDINATOR:
+    release = parse_release(result.output)
+    if tuple(map(int, re.findall(r"\d+", release))) < _FIRST_WITH_COORDINATOR:
         return []
-    message = f"bin.dscli runs datasystem {match[1]}, which needs a coordinator, but its package was not found"
+    message = f"bin.dscli runs datasystem {release}, which needs a coordinator, but its package was not found"
     return [Finding.blocker(NAME, message, "", "set bin.dscli to the dscli that pip has installed, not to a wrapper")]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,7 +15,7 @@ from yrnode.config.programs import search_path
 from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.programs.base.spec.copied_datasystem import read_copy
 from yrnode.programs.base.spec.environment import SCRIPT_TIMEOUT_S, filter_environment, find_program
-from yrnode.programs.base.spec.installed_datasystem import read_installation
+from yrnode.programs.base.spec.installed_datasystem import parse_release, read_installation
 
 
 def select_release(cluster: Cluster, caller_env: Mapping[str, str]) -> Cluster:
@@ -56,5 +55,4 @@ def read_release(dscli: tuple[str, ...], caller_env: Mapping[str, str]) -> str:
                 child.kill()
     except (OSError, subprocess.TimeoutExpired, OutputTooLong):
         return ""
-    match = re.search(rf"{DSCLI}\s+(\d\S*)", output.decode(errors="replace"))
-    return match[1] if match else ""
+    return parse_release(output.decode(errors="replace"))
