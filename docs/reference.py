@@ -7,6 +7,7 @@ writes it. tests/docs fails if a page is outdated.
 from __future__ import annotations
 
 import inspect
+import itertools
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -97,8 +98,9 @@ services: {s: {nodes: [n0], argv: [s], check: "tcp://127.0.0.1:9000"}}
 EXAMPLE_ROUTERS = (
     b"router: {node: n0, kind: command, argv: [r], relay: {router_port: 8001}, groups: [serve, other]}",
     b"router: {node: n0, kind: relay, prefill: serve, decode: decode}",
+    b"router: {node: n0, kind: layerwise-proxy, script: p.py, prefill: serve, decode: decode}",
 )
-"""With one of them or the other, the first node of the example has every check."""
+"""With all of them in turn, the first node of the example has every check."""
 DSCLI_OF_EACH_GENERATION = (DOCS.parent / "tests/support/datasystem-0.10/bin/dscli", Path("/datasystem-0.8/dscli"))
 """Neither exists, so that the pages do not depend on the installed datasystem. The first has the package of 0.10."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
@@ -265,7 +267,7 @@ def format_checks() -> str:
 def list_checks() -> dict[str, CheckSpec]:
     """Every check, by its name in the cluster file, as the first example with that name has it."""
     checks: dict[str, CheckSpec] = {}
-    for router, dscli in zip(EXAMPLE_ROUTERS, DSCLI_OF_EACH_GENERATION, strict=True):
+    for router, dscli in zip(EXAMPLE_ROUTERS, itertools.cycle(DSCLI_OF_EACH_GENERATION)):
         text = EXAMPLE_CLUSTER + f"bin: {{dscli: {dscli}}}\n".encode() + router
         cluster = parse_cluster_file(text, "example.yaml", Path("/")).cluster
         for component in specs.build_specs(specs.create_host(cluster, "n0", {})):

@@ -22,6 +22,8 @@ def list_example_checks():
     # No example has an API key, or a relay in front of another router.
     changes = {"router.relay": True, "env": {"VLLM_API_KEY": "a-key"}}
     further = [load(1, changes | {"bin.dscli": str(dscli)}).cluster for dscli in DSCLI_OF_EACH_GENERATION]
+    stages = {"router.groups": None, "router.prefill": "blue", "router.decode": "green"}
+    further.append(load(1, changes | stages | {"router.kind": "layerwise-proxy", "router.script": "/p.py"}).cluster)
     for cluster in (*examples, *further):
         for node in cluster.nodes:
             for spec in specs.build_specs(specs.create_host(cluster, node, {}, scripts=())):

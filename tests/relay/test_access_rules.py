@@ -165,6 +165,29 @@ def test_a_router_gets_only_the_key_of_the_running_replicas():
         assert access.authorize([], "", "m") == [("Authorization", f"Bearer {key}")]
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "offered", "sent"),
+    [
+        (["a"], ["b", "a"], "b", "a"),
+        (["a"], False, "", "a"),
+        (["a", "b"], ["b"], "b", "b"),
+    ],
+)
+def test_a_sample_proxy_gets_a_key_that_it_has_started_with(before, after, offered, sent):
+    two = TwoRevisions(in_both_groups("args.api-key", after), PROXY | in_both_groups("args.api-key", before))
+    two.run({name: RolloutState(two.new) for name in ("blue", "green")})
+    assert two.state.revisions.needs_restart("router", two.old, two.new)
+    ring = KeyRing()
+    ring.update(read_rules(two))
+    assert Access(ring, (offered,)).authorize([], "", "m") == [("Authorization", f"Bearer {sent}")]
+    assert Access().authorize([], "", "m") == []
+
+
+def test_a_sample_proxy_restarts_when_the_endpoint_is_opened():
+    two = TwoRevisions({"router.guard": False}, OLD | PROXY)
+    assert two.state.revisions.needs_restart("router", two.old, two.new)
+
+
 def test_the_key_of_the_next_model_does_not_open_the_present_one():
     two = TwoRevisions(NEW | in_both_groups("args.served-model-name", "next"), OLD)
     assert read_keys(two)["blue"] == (["old"], [])

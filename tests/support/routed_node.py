@@ -71,10 +71,15 @@ def two_replicas(**router: Any) -> ClusterFile:
     return routed_file({"blue": group, "green": group}, {"groups": ["blue", "green"], **router})
 
 
+def find_proxy_url(node: RunningNode) -> str:
+    """The proxy's own port, behind the relay."""
+    argv = psutil.Process(node.pids()["router"]).cmdline()
+    return f"http://{argv[argv.index('--host') + 1]}:{argv[argv.index('--port') + 1]}"
+
+
 def list_proxy_servers(node: RunningNode) -> set[str]:
     """The servers that the node's proxy lists at its own port, because the relay refuses that request."""
-    argv = psutil.Process(node.pids()["router"]).cmdline()
-    url = f"http://{argv[argv.index('--host') + 1]}:{argv[argv.index('--port') + 1]}"
+    url = find_proxy_url(node)
     data = json.dumps({"type": "prefill", "instances": []}).encode()
     headers = {"Content-Type": "application/json"}
     with open_url(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=scale(30)) as answer:

@@ -204,6 +204,8 @@ class ComponentSpec:
     """For a relay: where each instance has the directory with its sockets. Its instances may overlap."""
     is_gateway: bool = False
     """It runs vllm-router, which yrnode has given `--enable-igw`."""
+    key_gate: str = field(default="", repr=False)
+    """For a sample proxy that requires an API key: the settings of `programs/router/proxy_gate.py`."""
 
     def starts_after(self, other: ComponentSpec) -> bool:
         """Whether the tiers order the two.

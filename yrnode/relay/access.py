@@ -66,7 +66,12 @@ class Access:
         return _replace_key(decode_headers, min(accepted[0])) if accepted else decode_headers
 
     def _choose_key(self, group: str, model: str) -> str | None:
-        accepted = self.ring.list_keys(self._select_groups(group, model))
+        selected = self._select_groups(group, model)
+        accepted = self.ring.list_keys(selected)
+        of_router = self.ring.router_key if selected and not group else ""
+        # The ranks may have got a further key, or lost their last one, since the router has started.
+        if of_router and all(of_router in keys for keys in accepted):
+            return of_router
         if not accepted:
             return None
         # Without a common key, each attempt guesses which group the router chooses.

@@ -35,6 +35,7 @@ class KeyRing:
         self._file_keys: dict[str, ClientKey] = {}
         """The keys of `groups`, by their hash."""
         self.has_outdated_router = False
+        self.router_key = ""
         self.shares_cache = False
         self._changed_at = -math.inf
 
@@ -43,14 +44,15 @@ class KeyRing:
         reported = rules["prefill_groups"] | rules["groups"]
         groups = {name: _keep_running_keys(known.get(name, new), new) for name, new in reported.items()}
         has_new_keys = any(known.get(name, new)["keys"] != new["keys"] for name, new in groups.items())
-        if has_new_keys or self.has_outdated_router != rules["has_outdated_router"]:
+        router = rules["has_outdated_router"], rules.get("router_key", "")
+        if has_new_keys or router != (self.has_outdated_router, self.router_key):
             self._changed_at = time.monotonic()
         self._with_prefill = groups
         answering = {name: groups[name] for name in rules["groups"]}
         if answering != self.groups:
             self.groups = answering
             self._file_keys = _identify_keys(answering.values())
-        self.has_outdated_router = rules["has_outdated_router"]
+        self.has_outdated_router, self.router_key = router
         self.shares_cache = rules["shares_cache"]
 
     @property

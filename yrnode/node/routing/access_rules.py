@@ -29,11 +29,13 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
     groups |= {name: groups[source] for name, source in choose_key_sources(snapshot).items() if source in groups}
     sends_own_key = router.is_sample_proxy or (router.kind == "vllm-router" and bool(router.prefill))
     is_accepted = all({NO_KEY, *own.api_keys.get(name, ())[:1]} & set(groups[name]["keys"]) for name in groups)
+    own_keys = (key for name in list_answering_groups(cluster) for key in own.api_keys.get(name, ()))
     return {
         "is_guarded": is_guarded,
         "groups": {name: groups[name] for name in list_answering_groups(cluster)},
         "prefill_groups": {name: groups[name] for name in router.prefill_groups},
         "has_outdated_router": sends_own_key and bool(own.api_keys) and not is_accepted,
+        "router_key": next(own_keys, "") if router.is_sample_proxy and is_guarded else "",
         "health_path": get_router_health(router).partition("?")[0],
         "further_paths": list(router.paths),
         "node_secrets": [node.secret for node in snapshot.cluster.nodes.values() if node.secret],

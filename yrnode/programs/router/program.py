@@ -14,7 +14,7 @@ from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.router import engines_flag, host_checks, keepalived_spec, router_spec
+from yrnode.programs.router import engines_flag, host_checks, keepalived_spec, proxy_keys, router_spec
 from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.router_completion import (
     PROBE_TIMEOUT_S,
@@ -42,11 +42,13 @@ class _RouterHooks(LifecycleHooks):
 
     def prepare_files(self) -> None:
         self._lacks_engines = bool(engines_flag.must_leave_out(self._view.spec))
+        proxy_keys.write_gate(self._view.spec)
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
         argv = engines_flag.remove_flag(spec.argv) if self._lacks_engines else spec.argv
         # The sample proxy's workers share a temporary file with a fixed name, which in /tmp another user may own.
-        return replace(spec, argv=argv, env={"TMPDIR": str(spec.working_dir), **spec.env})
+        env = {"TMPDIR": str(spec.working_dir), **spec.env, **proxy_keys.choose_gate_variables(spec)}
+        return replace(spec, argv=argv, env=env)
 
 
 class _RouterHealthCheck(HttpCheck):
@@ -77,6 +79,11 @@ CHECKS = (
         create=RelayHealthCheck,
         passes_if="with `kind: relay`, instead of `health`: each relay process accepts a cluster state update and "
         "reports its request counts, or is [busy](../explanation/relay.md#overload)",
+    ),
+    CheckDescription(
+        name="keys",
+        create=proxy_keys.ProxyKeysCheck,
+        passes_if="with API keys: the layerwise proxy rejects a request without one on its own port",
     ),
     CheckDescription(
         name="completion",

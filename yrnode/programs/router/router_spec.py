@@ -41,6 +41,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.python_programs import find_interpreter
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.client_keys import list_client_keys
+from yrnode.programs.router.proxy_keys import add_key_gate
 from yrnode.programs.router.router_api import RouterClient, build_headers
 from yrnode.programs.router.vllm_router import VllmRouter, count_engines
 from yrnode.programs.vllm.spec import rank_spec
@@ -136,6 +137,7 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
         program_length=len(program),
         is_gateway=router.kind == "vllm-router" and _needs_gateway(build_router_layout(cluster)),
     )
+    spec = add_key_gate(spec, cluster, router, host.engine_env)
     if not _turns_breaker_off(router):
         return spec
     return replace(spec, argv=(*spec.argv, f"--{NO_BREAKER_FLAG}"))

@@ -42,7 +42,7 @@ _CLIENT_PATHS = (
     *("/cohere/v2/chat/*", "/v1/models", "/v1/models/*", "/tokenize", "/detokenize", "/version"),
 )
 """The paths that clients may use. They are not all of `/v1/`, where vLLM also has administrative routes."""
-_HEALTH_PATHS = ("/health", "/healthcheck", "/liveness", "/readiness", "/ping")
+HEALTH_PATHS = ("/health", "/healthcheck", "/liveness", "/readiness", "/ping")
 _ADMINISTRATION_PATHS = (
     *("/add_worker", "/remove_worker", "/list_workers", "/workers", "/workers/*"),
     *("/instances/*", "/v1/metaserver"),
@@ -73,7 +73,7 @@ def classify_path(raw_path: str, health_path: str = "", further_paths: Iterable[
         return PathKind.ADMINISTRATION
     if _matches(raw_path, _CLIENT_PATHS):
         return PathKind.CLIENT
-    if raw_path in (*_HEALTH_PATHS, health_path):
+    if raw_path in (*HEALTH_PATHS, health_path):
         return PathKind.HEALTH
     return PathKind.CLIENT if _matches(raw_path, further_paths) else PathKind.CLOSED
 
