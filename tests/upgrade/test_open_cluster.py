@@ -54,7 +54,7 @@ def secure(nodes):
         read_without_certificate(nodes["n0"])
 
 
-def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
+def test_it_recovers_and_grows_without_certificates_and_is_then_secured(monkeypatch):
     file = cluster_file(4).changed({**DEFAULT_SECURITY, "groups.serve.ranks": {"n1": 1}})
     later = {f"nodes.{name}": file["nodes"].pop(name) for name in ("n2", "n3")}
     with start_unsecured_cluster(file, 2) as nodes:
@@ -68,8 +68,8 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
         delete_data(first)
         run_command(first, "start", "etcd")
         first.wait_for_etcd()
-        # Only the calls of the other daemon show this node that the cluster is not a new one.
         wipe(first)
+        monkeypatch.setenv("YRNODE_JOIN_WITHOUT_TLS", "1")
         first.start()
         first.wait("the revision", lambda: first.status().get("config", {}).get("waiting_for") == "")
 
@@ -79,6 +79,7 @@ def test_it_recovers_and_grows_without_certificates_and_is_then_secured():
             assert nodes[name].cli("check", "--quick").returncode != 2
             nodes[name].start()
             nodes[name].wait_for_etcd()
+        monkeypatch.delenv("YRNODE_JOIN_WITHOUT_TLS")
         apply_changes(second, {"etcd.nodes": NODES})
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
         assert second.pids().items() >= rank.items()

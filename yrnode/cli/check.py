@@ -27,8 +27,7 @@ from yrnode.model.layout import name_service
 from yrnode.model.roles import Roles
 from yrnode.model.text import sanitize_text
 from yrnode.node.operator.host_check import check_node, create_context
-from yrnode.node.revisions.open_cluster import has_open_etcd
-from yrnode.node.revisions.security import lacks_default_certificates
+from yrnode.node.revisions.security import lacks_default_certificates, may_join_without_tls
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
 from yrnode.programs.base.checks.address import check_address
@@ -248,9 +247,8 @@ def _check_host(file: ClusterFile, args: argparse.Namespace) -> tuple[list[Findi
             raise
         return _report_unchecked_host(cluster, str(e), is_node=args.trial or bool(list_local_nodes(cluster))), []
     is_here = find_interface(cluster.nodes[node].address) is not None
-    if is_here and not cluster.has_own_certificates and lacks_default_certificates(cluster):
-        written = load_cluster(file.path)
-        cluster = written if has_open_etcd(written) else cluster
+    if may_join_without_tls(os.environ) and not cluster.has_own_certificates and lacks_default_certificates(cluster):
+        cluster = load_cluster(file.path)
     context = create_context(cluster, node, file.text, is_here=is_here, is_trial=args.trial)
     host, specs = context.host, context.specs
     notes = [*describe_proxy_variables(host, specs), *preflight.describe_variables(host, specs)]

@@ -43,9 +43,8 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.deploy_watch import is_lease_held
 from yrnode.node.revisions.library import RevisionLibrary
-from yrnode.node.revisions.open_cluster import find_open_cluster
 from yrnode.node.revisions.rendering import LoadedRevision
-from yrnode.node.revisions.security import lacks_default_certificates
+from yrnode.node.revisions.security import JOIN_VARIABLE, lacks_default_certificates, may_join_without_tls
 from yrnode.node.revisions.served_files import find_served_cluster, has_served
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.node.revisions.validation import FILE_PERIOD_S
@@ -138,7 +137,7 @@ def _wait_for_mount(key: str, path: Path) -> None:
 
 
 def _require_certificates(local: LocalConfig) -> LocalConfig:
-    """Raise UsageError if a node lacks the default certificates, unless it joins a cluster that runs without any."""
+    """Raise UsageError if a node lacks the default certificates, unless it is told that its cluster has none."""
     cluster, renderer = local.cluster, local.renderer
     if cluster.has_own_certificates or not lacks_default_certificates(cluster):
         return local
@@ -148,16 +147,17 @@ def _require_certificates(local: LocalConfig) -> LocalConfig:
         return joining
     if creates_certificates(cluster):
         return local
-    advice = "" if local.saved.current else "; to join an existing cluster that has none, start its other nodes first"
-    raise UsageError(problem + advice)
+    advice = f"; to join an existing cluster that has none, start this node once with {JOIN_VARIABLE}=1"
+    raise UsageError(problem if local.saved.current else problem + advice)
 
 
 def _joins_open_cluster(local: LocalConfig) -> bool:
     cluster, node = local.cluster, local.renderer.node
     # `deploy` has read the mark on the other hosts, and would have brought certificates.
     is_deployed = INSTALL_DIR.is_dir() and is_lease_held()
+    # An earlier daemon was told so, and has ended before it could save a revision.
     is_running = is_node_running(components.create_host(cluster, node, os.environ, scripts=()))
-    return is_deployed or is_running or find_open_cluster(cluster, node)
+    return is_deployed or is_running or may_join_without_tls(os.environ)
 
 
 def _prepare_own_certificates(cluster: Cluster) -> None:

@@ -6,10 +6,12 @@ import pytest
 
 from tests.support.cluster_file import REMOVED, ClusterFile
 from tests.support.commands import call_yrnode
+from yrnode.cli.daemon import _require_certificates
 from yrnode.config.layout import list_etcd_endpoints
 from yrnode.config.load import read_cluster_file
 from yrnode.config.ports import find_peer_port
 from yrnode.deploy.hosts.connected_hosts import is_secured
+from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.security import keep_security
@@ -71,6 +73,25 @@ def test_a_node_that_has_only_waited_for_etcd_is_still_new(tmp_path):
     file = write_node(tmp_path, {})
     RevisionFiles(tmp_path / "state").save_state(SavedRevisions(file=file, node="a"))
     assert find_local_config(file, "a").current.is_secured
+
+
+@pytest.mark.parametrize(("value", "has_run"), [("", None), ("0", None), ("1", True)])
+def test_a_node_without_certificates_does_not_start_without_tls(tmp_path, monkeypatch, value, has_run):
+    monkeypatch.setenv("YRNODE_JOIN_WITHOUT_TLS", value)
+    with pytest.raises(UsageError, match="has no certificates") as error:
+        _require_certificates(find_local_config(write_node(tmp_path, {}, has_run=has_run), "a"))
+    assert ("YRNODE_JOIN_WITHOUT_TLS=1" in str(error.value)) is (has_run is None)
+
+
+@pytest.mark.parametrize(("has_certificates", "scheme"), [(False, "http"), (True, "https")])
+def test_a_first_start_that_is_told_to_joins_without_tls(tmp_path, monkeypatch, has_certificates, scheme):
+    monkeypatch.setenv("YRNODE_JOIN_WITHOUT_TLS", "1")
+    if has_certificates:
+        (tmp_path / "certs").mkdir()
+        (tmp_path / "certs/ca.crt").touch()
+    local = _require_certificates(find_local_config(write_node(tmp_path, {}), "a"))
+    assert list_etcd_endpoints(local.cluster) == (f"{scheme}://10.0.0.1:2379",)
+    assert local.current.is_secured is has_certificates
 
 
 def test_a_draft_in_another_directory_has_the_certificates_of_the_daemon(tmp_path):

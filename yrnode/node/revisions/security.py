@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from yrnode.config.etcd import DefaultTls
 from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.load import ClusterFile
 from yrnode.node.revisions.files import RevisionFiles
+
+JOIN_VARIABLE = "YRNODE_JOIN_WITHOUT_TLS"
 
 
 def keep_security(found: ClusterFile, state_dir: Path) -> ClusterFile:
@@ -44,6 +47,14 @@ def keep_generated_key(cluster: Cluster, state_dir: Path) -> Cluster:
 def lacks_default_certificates(cluster: Cluster) -> bool:
     tls = cluster.etcd.tls
     return isinstance(tls, DefaultTls) and not os.path.lexists(tls.ca)
+
+
+def may_join_without_tls(env: Mapping[str, str]) -> bool:
+    """Whether the operator has told a node with an empty disk that its cluster has no certificates.
+
+    The node cannot find that out, because any host can respond like an etcd without TLS.
+    """
+    return env.get(JOIN_VARIABLE) == "1"
 
 
 def had_first_format(state_dir: Path) -> bool:
