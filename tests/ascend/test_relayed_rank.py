@@ -14,7 +14,7 @@ from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import relayed
 from tests.support.text_client import TextClient
 from tests.support.waiting import until
-from yrnode.programs.vllm.checks.engine_processes import TITLE
+from yrnode.programs.vllm.spec.plugins import TITLE
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 RANK = "rank/serve/0"

@@ -106,6 +106,6 @@ def test_a_rank_without_the_plugin_is_closed_and_reported(tmp_path):
     (vllm := tmp_path / "vllm").write_text(f'#!/bin/sh\nPYTHONPATH= exec {sys.executable} -m yrnode.fake_vllm "$@"\n')
     vllm.chmod(0o755)
     file = routed_file({"a": {"args": {"api-key": [KEY, "other"]}}}, RELAY)
-    with running(file.changed({"bin.vllm": vllm})) as node:
+    with running(file.changed({"bin.vllm": vllm, "warn_only": ["plug-ins"]})) as node:
         assert [request(url(node, RANK), key) for key in ("", KEY, "other")] == [401, 200, 401]
         node.wait("the report", lambda: "accepts only the first of its API keys" in node.cli("status").stdout)

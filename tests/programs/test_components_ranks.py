@@ -100,8 +100,8 @@ def test_a_head_and_a_headless_server(create_host: HostOf) -> None:
     assert other.required_ports == ()
     assert other.url == head.url == "http://10.0.0.1:7000"
     checks = {c.name: c for c in other.checks}
-    assert list(checks) == ["process", "processes", "health", "engine", "canary"]
-    assert [c.name for c in other.gates] == ["health", "canary"]
+    assert list(checks) == ["process", "processes", "health", "engine", "plugins", "canary"]
+    assert [c.name for c in other.gates] == ["health", "plugins", "canary"]
     assert (checks["health"].runs_when_ready, checks["health"].params["url"]) == (
         False,
         "http://10.0.0.1:7000/health",

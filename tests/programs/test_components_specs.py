@@ -51,8 +51,8 @@ def test_the_gates_of_every_component(demo_host: Host) -> None:
         "etcd": ["write"],
         "coordinator": ["health"],
         "worker": ["coordinator", "registration", "kv"],
-        "rank/serve/0": ["health", "canary", "cache"],
-        "rank/serve/1": ["health", "canary", "cache"],
+        "rank/serve/0": ["health", "plugins", "canary", "cache"],
+        "rank/serve/1": ["health", "plugins", "canary", "cache"],
     }
 
 
@@ -433,8 +433,8 @@ def test_unknown_checks_are_rejected_on_every_node(create_host: HostOf) -> None:
             node.build_specs(create_host(text, name))
         assert e.value.lines == (
             "checks.rank.progres: there is no such check; use one of "
-            "rank.process, rank.processes, rank.health, rank.engine, rank.progress, rank.generate, rank.keys, "
-            "rank.sleep, rank.canary, rank.cache, rank.answers, rank.speed, rank.handoff, rank.release, "
+            "rank.process, rank.processes, rank.health, rank.engine, rank.progress, rank.generate, rank.plugins, "
+            "rank.keys, rank.sleep, rank.canary, rank.cache, rank.answers, rank.speed, rank.handoff, rank.release, "
             "rank.resume, rank.template",
             "checks.node.disk: there is no such check; use one of " + ", ".join(ALL_CHECKS),
             "checks.rank.canary.stall_timeout: this check does not have it; remove it",

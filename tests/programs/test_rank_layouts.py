@@ -61,7 +61,14 @@ def test_a_rank_on_two_nodes(render):
     assert first.env["ASCEND_RT_VISIBLE_DEVICES"] == second.env["ASCEND_RT_VISIBLE_DEVICES"] == "0,1,2,3"
     assert [[port.port for port in spec.required_ports] for spec in specs.values()] == [[7301, 27301], []]
     assert second.url == first.url
-    assert [check.name for check in second.checks] == ["process", "processes", "health", "engine", "canary"]
+    assert [check.name for check in second.checks] == [
+        "process",
+        "processes",
+        "health",
+        "engine",
+        "plugins",
+        "canary",
+    ]
     # The other half may be the one that computes.
     assert not get_params(first, "engine")["alone"]
 

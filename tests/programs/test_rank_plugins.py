@@ -7,11 +7,19 @@ from dataclasses import replace
 
 import pytest
 
+from tests.node.revisions.two_revisions import TwoRevisions
 from tests.programs.conftest import CALLER, by_name
 from tests.support.waiting import scale
 from yrnode.cli.render import render_node
+from yrnode.model.revision import RolloutState
 from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
-from yrnode.programs.vllm.spec.plugins import choose_plugin_variables, has_transfer_check, prepare_plugins
+from yrnode.programs.vllm.spec.plugins import (
+    choose_plugin_variables,
+    find_plugin_dirs,
+    has_transfer_check,
+    list_dropped_plugins,
+    prepare_plugins,
+)
 
 BOTH = "yrnode_cache,yrnode_resumption"
 RANK = "rank/serve/0"
@@ -84,3 +92,37 @@ def test_the_environment_of_a_running_rank_shows_its_check_of_transfers(create_h
     ) as process:
         process.stdout.readline()
         assert has_transfer_check(spec, process.pid) == expected
+
+
+@pytest.mark.parametrize(
+    ("of_wrapper", "of_engine", "dropped"),
+    [
+        ("", "", []),
+        ("", "PYTHONPATH=/mine:$PYTHONPATH/", []),
+        ("KEPT=$PYTHONPATH PYTHONPATH=", "PYTHONPATH=$KEPT", []),
+        ("", "PYTHONPATH=/mine", ["yrnode_cache", "yrnode_resumption"]),
+        ("", "env -i PATH=/bin", ["yrnode_cache", "yrnode_resumption"]),
+        ("", "VLLM_PLUGINS=", ["yrnode_cache", "yrnode_resumption"]),
+        ("", "VLLM_PLUGINS=ascend,yrnode_resumption", ["yrnode_cache"]),
+    ],
+)
+def test_the_engine_shows_what_a_wrapper_has_dropped(create_host, tmp_path, of_wrapper, of_engine, dropped):
+    spec = by_name(create_host(write_file({"kv_connector": {"ascend_store": {}}})))[RANK]
+    (engine := tmp_path / "VLLM::Engine").symlink_to("/bin/sh")
+    (wrapper := tmp_path / "wrapper").write_text(f"{of_engine} {engine} -c 'echo; read x'\nexit\n")
+    env = choose_plugin_variables(spec) | {"PATH": "/usr/bin:/bin"}
+    words = ["/bin/sh", "-c", f"{of_wrapper} exec /bin/sh {wrapper}"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(words, env=env, start_new_session=True, **pipes) as process:
+        process.stdout.readline()
+        assert list_dropped_plugins(find_plugin_dirs(spec), process.pid) == dropped
+
+
+def test_only_settings_that_have_never_served_need_the_plugins_to_start():
+    two = TwoRevisions({"groups.blue.args.max-num-seqs": 3})
+    has_served = two.state.revisions.has_served
+    assert has_served("blue", RolloutState(two.old, good=two.old))
+    assert has_served("blue", RolloutState(two.new, good=two.old, has_served=True))
+    assert has_served("green", RolloutState(two.new, good=two.old)), "the revision leaves this group as it is"
+    assert not has_served("blue", RolloutState(two.new, good=two.old))
+    assert not has_served("blue", RolloutState(two.old))

@@ -15,10 +15,10 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.base.preflight.command import run_commands
-from yrnode.programs.vllm.checks.engine_processes import TITLE
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.programs.vllm.preflight import ascend_versions, npus
+from yrnode.programs.vllm.spec.plugins import TITLE
 from yrnode.programs.vllm.spec.rank_spec import create_rank_to_verify
 from yrnode.store.http_responses import MAX_PAGE_BYTES, open_session
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+PLUGINS_BLOCKER = "plug-ins"
 REDUCIBLE = {
     "programs": "a program or the router's script is missing, or the script is a different kind of proxy",
     "directories": "a directory cannot be written, its disk is full, or its path is too long for a socket",
@@ -35,6 +36,7 @@ REDUCIBLE = {
     "known faults": "the installed vllm-ascend is [wrong or crashes](#known-faults) with a group's connector",
     "open models": "a group has no API key although another one has, and its `unset` does not name `VLLM_API_KEY`",
     "handoff": "with `kind: relay` for prefill and decode, the installed vLLM is missing a name that the relay uses",
+    PLUGINS_BLOCKER: "a rank of a new revision has started, but a wrapper of `vllm` has dropped yrnode's plug-ins",
     "Rust frontend": "the file turns it on for prefill or decode behind a relay, which need the middleware",
     "yr.datasystem": "the ranks' Python fails to import the SDK, or has one that cannot connect to the node's worker",
     "vllm-ascend with datasystem": "the installed SDK rejects the call that creates the backend's client, or is "

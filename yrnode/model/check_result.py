@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 CheckName = Literal[
     "answers", "cache", "canary", "completion", "coordinator", "engine", "generate", "handoff", "health", "keys",
-    "kv", "liveness", "peers", "process", "processes", "progress", "quorum", "ring", "sleep",
+    "kv", "liveness", "peers", "plugins", "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
 NOT_TESTED = "not tested, because "
@@ -47,6 +47,7 @@ class Measurements(TypedDict, total=False):
     unavailable: float  # flag of a test request: the queue may be full, as status 503 shows
     prompt_tokens: float  # of a test request that was answered
     errors_s: float  # `canary`: for how long it has got nothing but errors
+    ends_start: float  # flag of `plugins`: its revision has never served, and must not begin without them
     asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node
@@ -87,7 +88,7 @@ class Measurements(TypedDict, total=False):
 class CheckResult:
     """The result of one run of a check.
 
-    `passes_gate`: an unknown result that completes a start, because the component answered and rejected only the test
+    `passes_gate`: it completes a start although it is not ok, as when the component has rejected only the test
     request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe. `is_tested`: see
     `not_tested`.
     """

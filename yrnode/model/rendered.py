@@ -212,6 +212,10 @@ class RevisionView:
         """Whether its components here have to stop before they get the assigned revision."""
         return self.installed.get(target) != self.assigned.get(target)
 
+    def has_served(self, target: str, state: RolloutState) -> bool:
+        """Whether the target has been ready with its revision, or with one that has the same settings for it."""
+        return bool(state.last_served) and not self.is_different(target, state.last_served, state.revision)
+
     def is_different(self, target: str, one: str, other: str) -> bool:
         """Whether the processes of the target differ between two revisions, or may differ."""
         if one in self.rendered and other in self.rendered:

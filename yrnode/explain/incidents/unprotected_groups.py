@@ -18,6 +18,11 @@ def detect_unprotected_groups(snapshot: Snapshot) -> dict[str, Cause]:
             continue
         if rank.missing_protections:
             found.setdefault(rank.restart_unit, _explain_missing(rank, rank.missing_protections, snapshot))
+        if rank.has_failed("plugins"):
+            cause = Cause(
+                Reason.UNPROTECTED, "runs without yrnode's plug-ins", rank.get_result("plugins").detail, rank.name
+            )
+            found.setdefault(rank.restart_unit, cause)
         keys = rank.checks.get("keys")
         if keys and keys.failing and not keys.last_result.measurements.get("timed_out"):
             cause = Cause(Reason.UNPROTECTED, "does not enforce its API keys", keys.last_result.detail, rank.name)

@@ -29,7 +29,7 @@ def add_result(history: CheckHistory, result: CheckResult, at: float, spec: Chec
         consecutive_failures=failures,
         consecutive_successes=successes,
         failing=failing,
-        passed=history.passed or result.status is CheckStatus.OK,
+        passed=history.passed or result.status is CheckStatus.OK or result.passes_gate,
         failure_periods=history.failure_periods + (failing and not history.failing),
         failing_since=failing_since,
     )

@@ -88,6 +88,9 @@ def find_start_failure(rank: ComponentView, facts: Facts) -> Cause | None:
     """Return why a start need not wait for its timeout. One that computes may be compiling, and has all that time."""
     if exited := find_exit_in_start(rank, facts):
         return exited
+    plugins = rank.get_result("plugins")
+    if "ends_start" in plugins.measurements:
+        return Cause(Reason.CONFIGURATION, "must not serve without yrnode's plug-ins", plugins.detail, rank.name)
     engine = rank.get_result("engine")
     if engine.measurements.get("stopped_s", 0.0) >= START_FAULT_S and rank.may_restart_for("engine"):
         return Cause(Reason.HUNG, "hangs: it is frozen in its start", engine.detail, rank.name)

@@ -30,6 +30,7 @@ from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 from yrnode.programs.vllm.checks.handoff import HandoffCheck
 from yrnode.programs.vllm.checks.health_generate import HealthGenerateCheck
 from yrnode.programs.vllm.checks.per_engine import create_for_each_engine
+from yrnode.programs.vllm.checks.plugins import PluginsCheck
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 from yrnode.programs.vllm.checks.resume import ResumeCheck
 from yrnode.programs.vllm.checks.sleep import SleepCheck
@@ -89,6 +90,12 @@ CHECKS = (
         create=HealthGenerateCheck,
         passes_if="`/health_generate` responds, or does not exist (before vLLM 0.35)",
         sends_requests=True,
+    ),
+    CheckDescription(
+        name="plugins",
+        create=PluginsCheck,
+        passes_if="no wrapper of `vllm` has dropped [yrnode's plug-ins](../explanation/relay.md#inside-the-rank). "
+        "A failure ends only the start of a revision that has never served",
     ),
     CheckDescription(
         name="keys",

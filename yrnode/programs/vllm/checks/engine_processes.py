@@ -23,8 +23,8 @@ from yrnode.programs.base.checks.work_meter import add_rest
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.checks.start_work import StartWork
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_failure_output
+from yrnode.programs.vllm.spec.plugins import TITLE
 
-TITLE = "VLLM::"
 WORKER_TITLE = "VLLM::Worker"
 ROLE_LENGTH = len("VLLM::Eng")
 

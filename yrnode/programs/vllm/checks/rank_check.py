@@ -30,7 +30,7 @@ READ_TIMEOUT_S = 4.0
 
 @dataclass
 class RankContext:
-    """What the checks of a node's ranks know together. Each `Callable` takes the name of a group."""
+    """What the checks of a node's ranks know together. The argument of a `Callable` is the name of a group."""
 
     activities: defaultdict[str, dict[str, EngineActivity]] = field(default_factory=lambda: defaultdict(dict))
     """The activities by group and engine."""
@@ -62,6 +62,10 @@ class RankContext:
     """It has become ready on all nodes."""
     is_on_trial: Callable[[str], bool] = lambda _: False
     """Its revision is not the good one yet."""
+    has_served: Callable[[str], bool] = lambda _: True
+    """It has been ready with its present settings."""
+    may_lack_plugins: Callable[[], bool] = lambda: False
+    """The cluster file accepts ranks without yrnode's plug-ins."""
     has_sleeping_rank: Callable[[str], bool] = lambda _: False
     """On any node."""
     find_probe_request: Callable[[str], float] = lambda _: -math.inf
