@@ -14,7 +14,7 @@ from typing import Any
 from tests.incidents.machines import Machine
 from tests.support import netns
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import ClusterFile, fake_group
+from tests.support.cluster_file import NO_KEY, ClusterFile, fake_group
 from tests.support.several_routers import find_programs
 from tests.support.webhook_receiver import WebhookReceiver
 
@@ -68,6 +68,7 @@ def _build_settings(notify: dict[str, Any], kind: str) -> ClusterFile:
         },
         "spares": {"nodes": ["n5"], "after": f"{SPARE_AFTER_S}s", "at_most_every": "1m"},
         "notify": notify,
+        **NO_KEY,
     }
     return ClusterFile(keys)
 

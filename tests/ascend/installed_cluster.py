@@ -9,6 +9,7 @@ import time
 from tests.support import netns
 from tests.support.ascend import RANK_ENV, ROOT
 from tests.support.ascend_cluster import READY_S, LabNode
+from tests.support.cluster_file import NO_KEY
 from tests.support.waiting import scale
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
@@ -39,7 +40,7 @@ def adapt_to_lab(cluster, directory, rank_env):
     cluster["etcd"]["tls"] = str(directory / "ca/all")
     for name, node in cluster["nodes"].items():
         node |= {f"{kind}_dir": f"./{name}/{kind}" for kind in ("state", "run", "log")}
-    return cluster
+    return cluster | NO_KEY
 
 
 def start(cluster):

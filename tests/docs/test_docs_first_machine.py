@@ -3,6 +3,7 @@
 import json
 import re
 import urllib.error
+import urllib.request
 
 import pytest
 
@@ -14,6 +15,7 @@ from tests.support.waiting import scale, wait_until
 
 TUTORIAL = "docs/tutorials/first-machine.md"
 CLUSTER_FILE = "/etc/yrnode/cluster.yaml"
+KEY_FILE = "/var/lib/yrnode/generated-api-key"
 HEALTH = "http://127.0.0.1:8470/health"
 MODELS = f"http://{netns.address(0)}:8000/v1/models"
 OWN_VALUES = {"10.0.0.1": netns.address(0), "512000MB": "256MB"}
@@ -63,12 +65,14 @@ def write_with_own_values(host, path, text):
     host.write(path, insert_own_values(text))
 
 
-def fetch(host, url):
+def fetch(host, url, key=""):
     """Return the status and the body, or 0 while nothing listens."""
 
     def request():
         try:
-            with open_url(url, timeout=scale(20)) as response:
+            with open_url(
+                urllib.request.Request(url, headers={"Authorization": f"Bearer {key}"}), timeout=scale(20)
+            ) as response:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, ""
@@ -126,7 +130,8 @@ def test_the_tutorial_serves_is_scraped_and_recovers(host):
     run_block(host, f"cd /root\n{checks}")
     assert host.status()["cluster_groups"]["serve"]["generation"] == 3
 
-    assert fetch(host, MODELS)[0] == 200
+    assert KEY_FILE in host.run("yrnode", "status")
+    assert (fetch(host, MODELS)[0], fetch(host, MODELS, host.run("cat", KEY_FILE).strip())[0]) == (401, 200)
     run_step(host, "6.")
     assert fetch(host, MODELS)[0] == 0
 
@@ -142,7 +147,7 @@ def test_the_file_of_the_readme_serves_and_deploy_takes_over_after_the_clean_up(
     assert "yrnode_component_ready" in run_block(host, commands)
     assert fetch(host, HEALTH)[0] == 503
     wait_until(lambda: fetch(host, HEALTH)[0] == 200, 180)
-    assert "glm-5" in fetch(host, MODELS)[1]
+    assert "glm-5" in fetch(host, MODELS, host.run("cat", KEY_FILE).strip())[1]
 
     run_step(host, "6.")
     run_step(host, "Another model")

@@ -47,7 +47,7 @@ def wait_for_problem(node, text):
     node.wait("the problem", lambda: text in str(list_problems()))
 
 
-def test_the_key_of_the_daemon_is_used_and_kept():
+def test_the_key_of_the_daemon_is_used_kept_and_replaced():
     with manage(Node(routed_file({"a": {}}, RELAY), "n0"), start=False) as node:
         node.start({"VLLM_API_KEY": KEY})
         node.wait_members(a="in")
@@ -57,10 +57,23 @@ def test_the_key_of_the_daemon_is_used_and_kept():
         node.start()
         node.wait_members(a="in")
         assert_needs_key(node)
-        wait_for_problem(node, "VLLM_API_KEY has lost its value")
-        assert "has lost its value" in apply_changes(node, {"groups.a.args.max-num-seqs": 8}, code=1)
+        wait_for_problem(node, "has vanished from its source")
+        assert "has vanished from its source" in apply_changes(node, {"groups.a.args.max-num-seqs": 8}, code=1)
         restart_rank(node)
         assert_needs_key(node)
+
+        node.kill_everything()
+        node.start({"VLLM_API_KEY": "the-next-key"})
+        node.wait_members(a="in")
+        node.wait("the notice", lambda: "has changed in its source" in node.cli("status").stdout)
+        assert_needs_key(node)
+        assert "removes the API key" in apply_changes(node, {"groups.a.args.max-num-seqz": 8})
+        assert "a rolls back to revision 1" in run_command(node, "rollout", "--force", code=1)
+        node.wait_members(a="in")
+        node.wait_ready()
+        for base in (node.router, url(node, RANK)):
+            assert [request(base, key) for key in ("", KEY, "the-next-key")] == [401, 401, 200]
+        assert node.cli("verify").returncode == 0
         assert KEY not in node.output.read_text() + str(node.status()) + str(node.events())
 
 

@@ -30,6 +30,8 @@ DEFAULT_WORKER_TIMES = {"datasystem.node_timeout": REMOVED, "datasystem.node_dea
 """Changes for several workers, so that a busy machine does not cost one of them its place in the ring."""
 DEFAULT_SECURITY = {"network.trusted": REMOVED}
 """Changes that give etcd its default certificates. Several nodes then need `yrnode certs --install`."""
+NO_KEY = {"generate_api_key": False}
+"""Changes for a cluster beyond loopback whose clients send no API key."""
 NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
 """The `checks` of a test that takes the requests or tokens of a rank for its own."""
 RARE_TESTS = {"rank.canary": {"period": "30m"}, "rank.cache": {"period": "30m"}, **NO_PROBES}
@@ -68,9 +70,11 @@ class ClusterFile(dict):
         return copy
 
     def for_earlier_release(self) -> ClusterFile:
-        """Return a copy without the coordinator's port, which yrnode 0.7.0 and earlier releases reject."""
-        has_port = "coordinator_port" in (self.get("datasystem") or {})
-        return self.changed({"datasystem.coordinator_port": REMOVED} if has_port else {})
+        """Return a copy without the keys of tests that yrnode 0.7.0 and earlier releases reject."""
+        copy = self.changed({})
+        copy.pop("generate_api_key", None)
+        (copy.get("datasystem") or {}).pop("coordinator_port", None)
+        return copy
 
     def __str__(self) -> str:
         yaml = YAML(typ="safe")
@@ -137,7 +141,7 @@ def cluster_file(
         datasystem={"port": worker, "coordinator_port": free_everywhere(nodes), **SMALL_WORKER} if cache else False,
         groups={"serve": fake_group(dict.fromkeys(names, ranks), rank, cache=cache, args=args)},
     )
-    return file.changed(keys)
+    return file.changed(({} if at(0).startswith("127.") else NO_KEY) | keys)
 
 
 def node_file(

@@ -41,6 +41,11 @@ def build_release(commit):
     return _build_once(commit, ETCD_DATASYSTEM)
 
 
+def is_earlier_release(program):
+    """Whether it is in a directory of `build_release`."""
+    return bool(re.search(r"/releases/(?!checkout-)", str(program)))
+
+
 def build_checkout(datasystem=ETCD_DATASYSTEM):
     """Return the bin directory of an environment with this checkout and another release of the datasystem."""
     if not (locate_datasystem(datasystem) / _PACKAGES).exists():

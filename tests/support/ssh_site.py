@@ -12,10 +12,11 @@ import urllib.request
 from pathlib import Path
 
 from tests.support import netns
-from tests.support.cluster_file import ClusterFile
+from tests.support.cluster_file import NO_KEY, ClusterFile
 from tests.support.etcd import ETCD
 from tests.support.node import open_url
 from tests.support.pages import ROOT
+from tests.support.releases import is_earlier_release
 from tests.support.revisions import SHORT_TRAFFIC_CHECK
 from tests.support.waiting import scale
 from tests.systemd.systemd_host import SystemdHost
@@ -167,6 +168,8 @@ class SshSite(contextlib.ExitStack):
 
     def run(self, *words, code=0, kill_at=None, **options):
         """Return the output. `kill_at`: a text in it, after which the command gets SIGKILL."""
+        if is_earlier_release(options.get("program") or self.program) and self.file.exists():
+            self._remove_later_keys()
         output = ""
         with self.start(*words, **options) as process:
             try:
@@ -179,6 +182,11 @@ class SshSite(contextlib.ExitStack):
             finally:
                 process.kill()
         return output
+
+    def _remove_later_keys(self):
+        file = self.read_file()
+        if file != (earlier := file.for_earlier_release()):
+            self.file.write_text(str(earlier))
 
     def build_command(self, *words):
         """For the running cluster, as the operator types it in the site's directory."""
@@ -208,6 +216,7 @@ class SshSite(contextlib.ExitStack):
             "datasystem": False,
             "groups": groups,
             "router": {"kind": "relay", "groups": list(groups), **place},
+            **NO_KEY,
         }
         self.file.write_text(json.dumps(file))
         self.change(changes or {})

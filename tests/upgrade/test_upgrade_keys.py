@@ -11,7 +11,7 @@ from tests.upgrade.upgraded_node import list_pending, start_unsecured_cluster
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
 
-@pytest.mark.parametrize("problem", ["the node has run without it", "VLLM_API_KEY of a is empty"])
+@pytest.mark.parametrize("problem", ["has changed in its source", "VLLM_API_KEY of a is empty"])
 def test_an_open_cluster_stays_open(tmp_path, monkeypatch, problem):
     (tmp_path / "key.sh").write_text("export VLLM_API_KEY=\n" if "empty" in problem else "true\n")
     if "empty" not in problem:
@@ -22,10 +22,11 @@ def test_an_open_cluster_stays_open(tmp_path, monkeypatch, problem):
         node = cluster["n0"]
         node.wait_members(a="in")
         node.upgrade()
-        wait_for_problem(node, problem)
+        node.wait("the report", lambda: problem in str(node.status()))
         assert list_pending(node) == []
         restart_rank(node)
-        assert problem in apply_changes(node, {"restarts.max_delay": "77s"}, code=1)
+        if "empty" in problem:
+            assert problem in apply_changes(node, {"restarts.max_delay": "77s"}, code=1)
         node.kill_everything()
         node.start()
         node.wait_members(a="in")
@@ -42,7 +43,7 @@ def test_a_key_whose_file_has_vanished_before_the_upgrade_is_kept(tmp_path):
         node.wait_members(a="in")
         (tmp_path / "key").unlink()
         node.upgrade()
-        wait_for_problem(node, "has lost its value")
+        wait_for_problem(node, "has vanished from its source")
         restart_rank(node)
         assert_needs_key(node)
 

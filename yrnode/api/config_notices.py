@@ -74,6 +74,10 @@ NOTICES = {
     ),
     "bare-proxy": (f"{BARE_PROXY}; {BARE_PROXY_ADVICE}",),
     "replaced-mounts": (REPLACED_MOUNTS,),
+    "changed-key": (
+        "the API key of {groups} has changed in its source; the change is pending",
+        f"{_APPLY} --rollout",
+    ),
     "old-key": ("the previous API key still works until the rollout of {groups}",),
     "no-key": ("requests without an API key still pass until the rollout of {groups}",),
     "rejecting-settings": (
@@ -136,6 +140,10 @@ def describe_bare_proxy() -> NoticeJson:
 def describe_outdated_keys(keys_by_group: Mapping[str, Sequence[str]]) -> list[NoticeJson]:
     by_kind = group_pairs(("old-key" if keys else "no-key", name) for name, keys in keys_by_group.items())
     return [_create_notice(kind, {"groups": _name_nodes(groups)}, []) for kind, groups in by_kind.items()]
+
+
+def describe_changed_keys(groups: Sequence[str]) -> list[NoticeJson]:
+    return [_create_notice("changed-key", {"groups": _name_nodes(groups)}, [])] if groups else []
 
 
 def describe_replaced_mounts(nodes_by_paths: Mapping[str, Sequence[str]]) -> list[NoticeJson]:

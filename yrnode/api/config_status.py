@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.config_notices import (
     describe_bare_proxy,
+    describe_changed_keys,
     describe_lossy_etcd,
     describe_only_exits,
     describe_open_entry,
@@ -26,6 +27,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components.routers import list_present_routers
 from yrnode.policy.components.start_blockers import describe_first_revision
+from yrnode.policy.revisions.api_keys import collect_source_keys, list_changed_keys
 from yrnode.policy.revisions.current import choose_current, find_change_blocker
 from yrnode.policy.revisions.report import (
     collect_revision_reports,
@@ -84,6 +86,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     if revisions.of_router and revisions.of_router.has_bare_proxy:
         config["notices"].append(describe_bare_proxy())
     config["notices"] += describe_replaced_mounts(find_replaced_mounts(snapshot))
+    sources = collect_source_keys(revisions, snapshot.cluster, snapshot.node_name)
+    config["notices"] += describe_changed_keys(list_changed_keys(revisions, sources))
     config["notices"] += describe_outdated_keys(find_outdated_keys(snapshot))
     healths = (node.health for node in list_present_routers(snapshot).values())
     config["notices"] += describe_rejecting_settings(each for health in healths for each in health.rejecting_settings)
@@ -92,6 +96,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     if snapshot.lossy_etcd_members:
         config["notices"].append(describe_lossy_etcd(snapshot.lossy_etcd_members, apply_command))
     rendered = revisions.rendered.get(revisions.current)
+    if rendered and rendered.generated_key_file:
+        config["generated_key_file"] = rendered.generated_key_file
     if rendered and rendered.is_etcd_open:
         config["notices"].append(describe_open_etcd(is_external=not rendered.list_nodes(ETCD_COMPONENT)))
     if revisions.of_router and revisions.of_router.is_entry_open:

@@ -21,7 +21,7 @@ from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest, name_revision
-from yrnode.node.operator.api_keys import evaluate_scripts, keep_closed, list_key_warnings
+from yrnode.node.operator.api_keys import evaluate_scripts, inherit_key_digests, keep_closed, list_key_warnings
 from yrnode.node.operator.apply import reject_closed_entry, reject_fixed_changes, reject_redacted_secrets
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
@@ -66,6 +66,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)
+    revision = inherit_key_digests(revision, current, old, new)
     key_lines: list[str] = []
     if text != current.text:
         loaded = renderer.load_revision(current, old)

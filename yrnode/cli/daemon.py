@@ -42,6 +42,7 @@ from yrnode.node.daemon.daemon_feature import DaemonFeature
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.deploy_watch import is_lease_held
+from yrnode.node.revisions.generated_key import generate_first_key
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.security import JOIN_VARIABLE, lacks_default_certificates, may_join_without_tls
@@ -95,6 +96,7 @@ def run_daemon(
     systemd_library.LIBRARY.load()
     features = load_features()
     local = _require_certificates(find_local_config(args.config, args.node, _wait_for_mount))
+    local = generate_first_key(local)
     secrets = KnownSecrets()
     own = get_node_directories(local.cluster, local.renderer.node)
     owner = InstanceOwner(f"{local.cluster.cluster}/{local.renderer.node}", own.state_dir, own.run_dir)

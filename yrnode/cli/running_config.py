@@ -17,12 +17,12 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
-from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, read_cluster_file, read_file_to_run, read_text
 from yrnode.config.local_node import find_interface, identify_node
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
+from yrnode.config.stored_values import assign_hash_seeds
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision, get_number, list_hashes, name_revision
 from yrnode.model.spec import ComponentSpec

@@ -33,6 +33,7 @@ class StatusTable:
 def list_tables(status: StatusJson) -> list[StatusTable]:
     """Return the tables of the status page that have rows."""
     tables = (
+        build_key_table(status),
         *(list_traffic_tables(status["traffic"]) if "traffic" in status else ()),
         build_group_table(status),
         build_router_table(status),
@@ -46,6 +47,11 @@ def list_tables(status: StatusJson) -> list[StatusTable]:
 def format_tables(*tables: StatusTable) -> list[str]:
     """Format the tables that have rows, each after an empty line."""
     return [line for table in tables if table.rows for line in ("", *format_table(table.columns, table.rows))]
+
+
+def build_key_table(status: StatusJson) -> StatusTable:
+    file = status["config"].get("generated_key_file") if "config" in status else None
+    return StatusTable(("generated API key",), [(f"root reads it in {file}",)] if file else [])
 
 
 def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:

@@ -221,6 +221,9 @@ class Cluster(Model):
     """The groups of vLLM ranks, by name."""
     router: Router | None = None
     """The router. None when left out."""
+    generate_api_key: Annotated[bool, Effect.NOW] = True
+    """Whether a new cluster without any API key [gets one](../explanation/security.md#the-generated-key), unless it
+    listens only on loopback. With false, every host can use the models until you set or add a key."""
     share_prefix_cache: Annotated[bool, Effect.NOW] = False
     """Whether all API keys use one prefix cache. A client can then confirm another's prompt. Otherwise, each named
     key and each key of a list has [its own](../explanation/security.md#a-prefix-cache-for-each-key)."""

@@ -1,6 +1,7 @@
 """The `groups` part of the cluster file. The ranks of a group start, stop and restart together."""
 
 import re
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
@@ -96,6 +97,17 @@ _RankNumber = Annotated[
 ]
 
 
+@dataclass(frozen=True)
+class RevisionKeys:
+    """What a revision knows of a group's API keys, whose sources may have changed since it was applied."""
+
+    digest: str | None = None
+    is_replaced: bool = False
+    """They are not the group's first ones, so they count as a setting."""
+    kept: tuple[str, ...] | None = field(default=None, repr=False)
+    """The keys themselves, where they take the place of what the sources give."""
+
+
 class Group(Model):
     """A data-parallel group of `vllm serve`."""
 
@@ -150,6 +162,7 @@ class Group(Model):
 
     _overrides_config_file: bool = False
     _hash_seed: int = 0
+    _keys: RevisionKeys = RevisionKeys()
 
     @property
     def hash_seed(self) -> int:
@@ -159,6 +172,15 @@ class Group(Model):
     def with_hash_seed(self, seed: int) -> "Group":
         group = self.model_copy()
         group._hash_seed = seed
+        return group
+
+    @property
+    def keys(self) -> RevisionKeys:
+        return self._keys
+
+    def with_keys(self, keys: RevisionKeys) -> "Group":
+        group = self.model_copy()
+        group._keys = keys
         return group
 
     @property

@@ -14,6 +14,8 @@ DEFAULT_FILE = "/etc/yrnode/cluster.yaml"
 DEFAULT_RUN_DIR = Path("/run/yrnode")
 CONTROL_SOCKET = "yrnode.sock"
 """The control socket's name in run_dir."""
+GENERATED_KEY_FILE = "generated-api-key"
+"""The name in state_dir of the file from which the operator takes that key."""
 INSTALL_DIR = Path("/usr/lib/yrnode")
 """Where the packages and `yrnode deploy` install yrnode. Each version has a directory in `venvs`, and `venv` links to
 one."""

@@ -20,10 +20,13 @@ _OF_SCRIPT = "\0"
 """Stands for the key of a script, which does not run on this machine. No real key has this character."""
 
 
-def format_first_request(cluster: Cluster, endpoints: Sequence[EndpointJson], *, has_key: bool) -> Iterator[str]:
+def format_first_request(
+    cluster: Cluster, endpoints: Sequence[EndpointJson], *, has_key: bool, key_file: str = ""
+) -> Iterator[str]:
     """Yield a title and a command for bash. The key is neither printed nor on curl's command line.
 
     `cluster`: with the paths of this machine. `has_key`: whether a rank on the hosts gets one.
+    `key_file`: where the hosts have the generated key, if that is used.
     """
     usable = [endpoint for endpoint in endpoints if endpoint["models"] and endpoint["url"].startswith("http")]
     if not usable:
@@ -37,6 +40,9 @@ def format_first_request(cluster: Cluster, endpoints: Sequence[EndpointJson], *,
     header = f'echo "Authorization: Bearer ${API_KEY_VARIABLE}"'
     if scripts and keys == (_OF_SCRIPT,):
         yield from ("try it:", f"  {command} -H @<(. {shlex.quote(str(scripts[-1]))} && {header})")
+    elif key_file:
+        yield f"try it, with the generated API key in {API_KEY_VARIABLE}; root reads it in {key_file} on any host:"
+        yield f"  {command} -H @<({header})"
     elif has_key or set(keys) - {_OF_SCRIPT}:
         yield from (f"try it, with the API key in {API_KEY_VARIABLE}:", f"  {command} -H @<({header})")
     else:

@@ -386,7 +386,8 @@ def report_service(run: DeployRun) -> None:
         hosts.report(f"skipped: {', '.join(hosts.left_out)}")
     endpoints = run.status["traffic"]["endpoints"]
     has_key = any(rank.env.get(API_KEY_VARIABLE) for node in hosts.nodes for rank in node.inspection.ranks)
-    for line in format_first_request(hosts.file.cluster, endpoints, has_key=has_key):
+    key_file = run.status["config"].get("generated_key_file", "")
+    for line in format_first_request(hosts.file.cluster, endpoints, has_key=has_key, key_file=key_file):
         hosts.report(line)
     run.max_model_len = _report_lengths(hosts)
     for endpoint in endpoints:

@@ -127,6 +127,9 @@ def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlT
         "groups": {name: {key: e[key] for key in Group.model_fields if key in e} for name, e in entries.items()},
         "router": router,
     }
+    if not any(map(_has_api_key, contents.servers)):
+        data["generate_api_key"] = False
+        comments["generate_api_key",] = "clients need no API key, as before"
     return {key: value for key, value in data.items() if value or value is False}, comments
 
 

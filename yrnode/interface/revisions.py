@@ -88,6 +88,9 @@ class ConfigJson(TypedDict):
     replicas: Annotated[list[str], Doc("groups that are replicas of each other: the first entry of `replica_sets`")]
     replica_sets: Annotated[list[list[str]], Doc("one list of replicas for each role and model behind the router")]
     notes: Annotated[list[str], Doc("notes on cluster files that were not applied")]
+    generated_key_file: NotRequired[
+        Annotated[str, Doc("the file on this node in which root reads the generated API key, if a group uses that")]
+    ]
     targets: Annotated[list[TargetJson], Doc("the revision and rollout state of each target")]
     spares: Annotated[SparesJson, Doc("the spare nodes, and the replacements that are in effect or due")]
     notices: Annotated[list[NoticeJson], Doc("notices about the configuration, the most urgent first")]

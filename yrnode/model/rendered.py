@@ -63,9 +63,15 @@ class RenderedRevision:
     has_bare_proxy: bool = False
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
+    key_digests: Mapping[str, str] = field(default_factory=dict)
+    """See `Revision`."""
+    lacking_keys: Mapping[str, str] = field(default_factory=dict)
+    """By group: why it cannot start from this revision here, if this node has never had its API keys."""
+    generated_key_file: str = ""
+    """Where this node has the generated key, if a group uses it."""
+    is_guarded: bool = False
+    """A relay checks the API keys of the clients."""
     shares_prefix_cache: bool = False
-    closed_targets: frozenset[str] = frozenset()
-    """The targets that get `Revision.generated_key`."""
     has_certificates: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""
     is_secured: bool = False
@@ -81,6 +87,11 @@ class RenderedRevision:
     def needed_by(self) -> Mapping[str, tuple[str, ...]]:
         """The groups that wait for each service."""
         return {name: target.needed_by for name, target in self.targets.items() if target.needed_by}
+
+    @property
+    def problem(self) -> str:
+        """Why this node rejects it as a new revision, or an empty string."""
+        return self.error or next(iter(self.lacking_keys.values()), "")
 
     def list_specs(self, target: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.rollout_target == target]
@@ -128,6 +139,8 @@ class RevisionView:
     used_weights_changed_at: Mapping[str, float] = field(default_factory=dict)
     """See `RevisionReport`."""
     rollback_weights_changed_at: Mapping[str, float] = field(default_factory=dict)
+    """See `RevisionReport`."""
+    source_keys: Mapping[str, str] = field(default_factory=dict)
     """See `RevisionReport`."""
 
     @property
@@ -195,6 +208,9 @@ class RevisionView:
         """Return the first key of the revision that the group runs, or an empty string."""
         running = self.rendered.get(self.assigned.get(group, ""))
         return next(iter(running.api_keys.get(group, ())), "") if running else ""
+
+    def get_key_digests(self, revision: str) -> Mapping[str, str]:
+        return self.rendered[revision].key_digests if revision in self.rendered else {}
 
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None

@@ -26,7 +26,8 @@ RELAY_READING = "0.7.0"
 With an earlier one, the router has run without a relay, and gets one that leaves its endpoint open."""
 READINGS = (FIRST_READING, SECOND_READING, THIRD_READING, RELAY_READING)
 """The rules by which a text becomes values, oldest first. Each is named after the release that introduced it."""
-_ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")
+_APPLIED_ID = r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}"
+_ID = re.compile(rf"{_APPLIED_ID}(?:\+{_APPLIED_ID})?")
 
 
 @dataclass(frozen=True)
@@ -38,8 +39,12 @@ class Revision:
     `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0.
     `is_secured`: the cluster has certificates for etcd and keys for the worker by default. It is true in the first
     revision of a cluster that 0.7.0 or later creates, or from `--secure` on. Every later revision inherits it.
-    `generated_key`: the API key of the ranks that have none. `apply` generates it once for a cluster with named keys,
-    and every later revision inherits it too."""
+    `generated_key`: the API key of the ranks that have none. A first start generates it, or `apply` for a cluster
+    with named keys. Every later revision inherits it too.
+    `key_digests`: by group, the digest of its API keys, which is empty if it has none. A node adds the groups whose
+    keys `apply` did not know. It is None in a revision of 0.7.0 or earlier that this node has not loaded yet.
+    `replaced_keys`: for the groups that have got other keys, the digest of their first ones.
+    `keys_from`: the ID of the revision whose keys it has. Only `take_keys` sets it. Such a one is never stored."""
 
     number: Count
     text: str
@@ -52,6 +57,9 @@ class Revision:
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
     is_secured: bool = False
     generated_key: Name = field(default="", repr=False)
+    key_digests: Mapping[Name, Name] | None = field(default=None, hash=False)
+    replaced_keys: Mapping[Name, Name] = field(default_factory=dict, hash=False)
+    keys_from: Name = ""
 
     @property
     def id(self) -> str:
@@ -62,7 +70,33 @@ class Revision:
         """
         seeds = json.dumps(sorted(self.hash_seeds.items())) if self.hash_seeds else ""
         middle = f"{hash_text(seeds + self.generated_key)}-" if seeds or self.generated_key else ""
-        return f"{self.number}-{middle}{hash_text(self.text, self.reading)}"
+        applied = f"{self.number}-{middle}{hash_text(self.text, self.reading)}"
+        return join_ids(applied, self.keys_from) if self.keys_from else applied
+
+    def take_keys(self, failed: Revision) -> Revision:
+        """Return the revision with the API keys of a failed one. A group that has none there keeps its own."""
+        own = self.key_digests or {}
+        taken = {name: digest for name, digest in (failed.key_digests or {}).items() if digest}
+        replaced = {name: own.get(name, "") for name, digest in taken.items() if digest != own.get(name)}
+        replaced |= {**self.replaced_keys, **failed.replaced_keys}
+        return replace(self, key_digests={**own, **taken}, replaced_keys=replaced, keys_from=failed.id)
+
+    def add_key_digests(self, digests: Mapping[str, str] | None) -> Revision:
+        """Return the revision with the digests of the groups for which it knows no key yet."""
+        if not digests:
+            return self
+        with_key = {name: digest for name, digest in (self.key_digests or {}).items() if digest}
+        return replace(self, key_digests={**(self.key_digests or {}), **digests, **with_key})
+
+
+def join_ids(settings: str, keys: str) -> str:
+    """Return the ID of the revision that has the settings of one revision and the API keys of another."""
+    return f"{split_id(settings)[0]}+{split_id(keys)[-1]}"
+
+
+def split_id(revision: str) -> list[str]:
+    """Return the IDs of the applied revisions that make up this one: that of its settings, then that of its keys."""
+    return revision.split("+")
 
 
 def hash_text(text: str, reading: str = FIRST_READING) -> str:
@@ -105,6 +139,8 @@ class CurrentRevision:
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
     """A copy for the same nodes."""
     is_secured: bool = False
+    """A copy for the same nodes."""
+    key_digests: Mapping[Name, Name] = field(default_factory=dict, hash=False)
     """A copy for the same nodes."""
 
 
@@ -259,6 +295,8 @@ class RevisionReport:
     image_stage: ImageStage = ImageStage.FINAL
     replaced_mounts: Text = ""
     """The paths at which its container still has files that the host has replaced."""
+    source_keys: Mapping[Name, Name] = field(default_factory=dict)
+    """For the groups whose API keys it needs: the digest of those that the sources of `current` give there now."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "image", "image_id", "replaced_mounts")

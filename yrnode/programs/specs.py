@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
@@ -12,17 +12,18 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import find_interface
 from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
+from yrnode.process.lock import is_node_locked
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs import health_checks
 from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.datasystem_release import select_release
-from yrnode.programs.base.spec.host import Host, KeyOrigin
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
-from yrnode.programs.saved_keys import NodeKeys, SavedKeys, load_node_keys
+from yrnode.programs.saved_keys import SavedKeys, keep_keys, load_saved_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.util import threads
 
@@ -47,40 +48,51 @@ def create_hosts(
     """Evaluate `env_from` once, and return the hosts of several nodes."""
     env = environment.filter_environment(caller_env, engine=True)
     sources = cluster.env_from if scripts is None else scripts
-    keys = _load_keys_for_command(cluster, nodes[0], caller_env)
-    engine_env, origin = evaluate_engine_env(keys, sources, env)
+    saved, own_key = _load_keys_for_command(cluster, nodes[0], caller_env)
+    engine_env = evaluate_engine_env(cluster, sources, env, own_key)
     skipped = [name for name, _ in list_commands([entry for entry in cluster.env_from if entry not in sources])]
-    cluster = select_release(cluster, caller_env)
+    cluster = select_release(keep_keys(cluster, engine_env, saved), caller_env)
     copied = find_copied_datasystem(cluster, caller_env)
     hosts = []
     for node in nodes:
         nic = cluster.nodes[node].nic or find_interface(cluster.nodes[node].address)
         placeholders = {name: f"<{name} on {node}>" for name in skipped}
-        hosts.append(Host(cluster, node, caller_env, engine_env | placeholders, nic, copied, origin))
+        hosts.append(Host(cluster, node, caller_env, engine_env | placeholders, nic, copied))
     return hosts
 
 
-def _load_keys_for_command(cluster: Cluster, node: str, caller_env: Mapping[str, str]) -> NodeKeys:
-    """Load the node's saved keys. A command also works while the mount of `state_dir` hangs."""
+def _load_keys_for_command(
+    cluster: Cluster, node: str, caller_env: Mapping[str, str]
+) -> tuple[SavedKeys, str | None]:
+    """Return the node's saved keys, and the key of the daemon's environment. The mount of `state_dir` may hang."""
     state_dir = get_node_directories(cluster, node).state_dir
-    load = partial(load_node_keys, cluster, state_dir, caller_env, is_daemon=False)
-    return threads.call_with_timeout(load, STATE_TIMEOUT_S) or NodeKeys(cluster, SavedKeys(), None)
+
+    def load() -> tuple[SavedKeys, str | None]:
+        saved = load_saved_keys(state_dir)
+        with contextlib.suppress(OSError):
+            # Beside a running daemon, the command's own key may be that of a client.
+            if is_node_locked(state_dir):
+                return saved, saved.of_daemon or None
+        own_key = caller_env.get(API_KEY_VARIABLE)
+        return saved, own_key or saved.of_daemon or own_key
+
+    return threads.call_with_timeout(load, STATE_TIMEOUT_S) or (SavedKeys(), None)
 
 
 def evaluate_engine_env(
-    keys: NodeKeys, sources: Sequence[EnvSource], env: Mapping[str, str]
-) -> tuple[dict[str, str], KeyOrigin]:
-    """Return the environment after these entries of `env_from`, and how it has got its API key.
+    cluster: Cluster, sources: Sequence[EnvSource], env: Mapping[str, str], own_key: str | None
+) -> dict[str, str]:
+    """Return the environment after these entries of `env_from`.
 
-    That is the first of: the key of `env_from`, the daemon's own one, one of an earlier start, and the generated one.
+    Its API key is the first of: that of `env_from`, `own_key` from the daemon's environment, and the generated one.
     """
-    cluster = keys.cluster
-    engine_env = evaluate_sources(sources, cluster.bin.vllm, keys.add_daemon_key(env))
-    origin = keys.find_origin(engine_env)
-    engine_env |= origin.variables
-    if cluster.generated_key and not engine_env.get(API_KEY_VARIABLE):
-        engine_env[API_KEY_VARIABLE] = cluster.generated_key
-    return engine_env, origin
+    own = {} if own_key is None else {API_KEY_VARIABLE: own_key}
+    return add_generated_key(cluster, evaluate_sources(sources, cluster.bin.vllm, {**env, **own}))
+
+
+def add_generated_key(cluster: Cluster, engine_env: Mapping[str, str]) -> dict[str, str]:
+    is_needed = cluster.generated_key and not engine_env.get(API_KEY_VARIABLE)
+    return {**engine_env, API_KEY_VARIABLE: cluster.generated_key} if is_needed else dict(engine_env)
 
 
 def list_present_scripts(cluster: Cluster) -> list[Path]:

@@ -33,11 +33,15 @@ class RevisionStore:
         return revision if kv and revision and self.keys.revisions + revision.id == kv.key else None
 
     async def restore_text(self, revision: Revision) -> None:
-        """Write the text unless etcd has it."""
+        """Write the text unless etcd has it. Otherwise add the digests of keys that etcd lacks."""
         key = self.keys.revisions + revision.id
         kv = await self.store.get(key)
-        if kv is None or not (self._decode(kv) or codec.is_newer(Revision, kv.value)):
-            await self.store.put(key, codec.encode(revision))
+        if kv is not None and codec.is_newer(Revision, kv.value):
+            return
+        stored = self._decode(kv)
+        complete = stored.add_key_digests(revision.key_digests) if stored else revision
+        if complete != stored:
+            await self.store.put(key, codec.encode(complete))
 
     async def read_current(self) -> str:
         """Return the ID, or an empty string."""
@@ -55,6 +59,7 @@ class RevisionStore:
             guards_entry=revision.guards_entry,
             hash_seeds=revision.hash_seeds,
             is_secured=revision.is_secured,
+            key_digests=revision.key_digests or {},
         )
         operations = [Put(key, codec.encode(current))]
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []

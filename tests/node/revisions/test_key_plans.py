@@ -81,8 +81,8 @@ def test_ranks_with_a_key_get_no_generated_one(tmp_path, changes):
 def test_the_generated_key_restarts_no_group_that_unsets_it(tmp_path):
     opened = SECOND_MODEL | {"groups.other.unset": ["VLLM_API_KEY"]}
     sync = StoredNode(tmp_path, replace(store(opened), generated_key="generated")).open_sync()
-    revisions = sync.node_state.revisions
-    assert revisions.rendered[revisions.current].closed_targets == {"serve", "router"}
+    settings = sync.library.current.select_settings(sync.library.current).by_target
+    assert {name for name, own in settings.items() if GENERATED_KEY_SETTING in own.values} == {"serve", "router"}
 
 
 def test_a_new_model_gets_no_generated_key_that_would_close_an_open_one(tmp_path):

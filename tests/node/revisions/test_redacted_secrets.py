@@ -22,6 +22,7 @@ from yrnode.model.identity import Requester
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
+from yrnode.node.revisions.key_watch import KeyWatch
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.programs.known_secrets import create_redactor
 
@@ -74,6 +75,7 @@ async def post_apply(directory: Path, request: ApplyRequest) -> None:
     current = CurrentRevision(library.current.revision.id)
     state.cluster = replace(state.cluster, etcd_data_id="data", current_revision=current)
     sync: Any = SimpleNamespace(library=library, node_state=state, lock=asyncio.Lock(), trusts_etcd=False)
+    sync.validator = SimpleNamespace(key_watch=KeyWatch(library, None))
     await apply_revision(sync, request, Requester("root", "root"))
 
 

@@ -13,7 +13,7 @@ from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.explain.incidents.groups import evaluate_group
 from yrnode.explain.incidents.parts import Condition
-from yrnode.model.action import PublishRequest, WriteRecords
+from yrnode.model.action import PublishRequest, SaveRollout, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration
 from yrnode.model.errors import RequestRejected
@@ -22,13 +22,14 @@ from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.group import GroupOperation
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.revision import ConfigChange, RevisionCheck, RevisionReport, RolloutState
+from yrnode.model.revision import ConfigChange, RevisionCheck, RevisionReport, RolloutState, join_ids
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group, follow_revisions
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.published_health import may_wait_for_next_write
+from yrnode.policy.revisions.current import list_needed_revisions
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
 from yrnode.policy.revisions.rollout_order import list_busy_targets
@@ -241,14 +242,59 @@ def test_a_group_gets_a_new_node_without_a_restart_of_the_cache() -> None:
     assert node.decide_revisions() == {"blue": 2}
 
 
-@pytest.mark.parametrize(("closed", "is_good"), [("green", False), ("blue", True)])
-def test_the_revision_that_closes_a_group_is_good_once_it_is_ready(closed: str, is_good: bool) -> None:
-    node = TwoRevisions(FLAG)
-    node.run({"blue": RolloutState(node.new, 1, node.old, has_served=True)})
+def give_keys(node, revision, digest):
     rendered = node.state.revisions.rendered
-    rendered[node.new] = replace(rendered[node.new], closed_targets=frozenset([closed]))
-    writes = [action for action in decide_actions(node.create_snapshot()) if isinstance(action, WriteRecords)]
-    assert [write.record.rollout.good for write in writes] == [node.new] * is_good
+    rendered[revision] = replace(rendered[revision], key_digests=dict.fromkeys(("blue", "green"), digest))
+
+
+def load_kept_keys(node, digest):
+    """Add the revision with the old settings and the new keys, as the daemon does once it is needed."""
+    kept = join_ids(node.old, node.new)
+    assert kept in list_needed_revisions(node.create_snapshot())
+    node.state.revisions.rendered[kept] = node.state.revisions.rendered[node.old]
+    give_keys(node, kept, digest)
+    return kept
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "keeps_new"), [("", "b", True), ("a", "b", True), ("a", "a", False), ("a", "", False)]
+)
+def test_a_rollback_neither_opens_a_group_nor_brings_a_key_back(old, new, keeps_new):
+    node = TwoRevisions(FLAG)
+    give_keys(node, node.old, old)
+    give_keys(node, node.new, new)
+    node.run({"blue": RolloutState(node.new, 1, node.old)})
+    node.change("rank/blue/0", exit_cause=KILLED, ready_at=None)
+    expected = node.old
+    if keeps_new:
+        assert node.decide_revisions() == {"blue": 2}
+        expected = load_kept_keys(node, new)
+    (write,) = (action for action in decide_actions(node.create_snapshot()) if isinstance(action, WriteRecords))
+    state = write.record.rollout
+    assert (state.revision, state.good, state.returned_from) == (expected, expected, node.new)
+
+
+@pytest.mark.parametrize("green_has_new_key", [False, True])
+def test_the_router_gets_the_kept_keys_once_all_its_groups_have_them(green_has_new_key):
+    node = TwoRevisions(FLAG)
+    give_keys(node, node.old, "a")
+    give_keys(node, node.new, "b")
+    node.run({"blue": RolloutState(node.new, 1, node.old)})
+    kept = load_kept_keys(node, "b")
+    green = node.new if green_has_new_key else node.old
+    node.run({"blue": RolloutState(kept, 1, kept), "green": RolloutState(green, 1, green)})
+    saves = [action for action in decide_actions(node.create_snapshot()) if isinstance(action, SaveRollout)]
+    assert [(save.name, save.rollout.revision) for save in saves] == [("router", kept)] * green_has_new_key
+
+
+@pytest.mark.parametrize("was_guarded", [False, True])
+def test_a_router_that_closes_the_endpoint_is_good_once_it_is_ready(was_guarded):
+    node = TwoRevisions({"router.guard": True, "router.port": 8100}, {"router.guard": was_guarded})
+    trial = RolloutState(node.new, 1, node.old, has_served=True)
+    node.state.revisions = replace(node.state.revisions, rollouts={**node.state.revisions.rollouts, "router": trial})
+    node.run({})
+    saves = [action for action in decide_actions(node.create_snapshot()) if isinstance(action, SaveRollout)]
+    assert [save.rollout.good for save in saves] == [node.new] * (not was_guarded)
 
 
 def test_a_revision_is_good_after_ten_minutes() -> None:

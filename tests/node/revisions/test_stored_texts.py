@@ -19,6 +19,7 @@ from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.revisions.installation import follow_revisions
+from yrnode.node.revisions.key_watch import KeyWatch
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.programs.known_secrets import KnownSecrets
 
@@ -85,7 +86,9 @@ class StoredNode:
             return self.files.load_text(revision_id)
 
         etcd = SimpleNamespace(read_revision=read_revision)
-        return SimpleNamespace(library=library, node_state=state, lock=asyncio.Lock(), trusts_etcd=False, store=etcd)
+        validator = SimpleNamespace(key_watch=KeyWatch(library, None))
+        parts = {"library": library, "node_state": state, "store": etcd, "validator": validator}
+        return SimpleNamespace(lock=asyncio.Lock(), trusts_etcd=False, **parts)
 
     def compare(self, changes=None, *, versions=None, sync=None, **options):
         text = "" if changes is None else write_text(changes)
@@ -153,7 +156,7 @@ def test_a_file_with_an_old_key_gets_one_line(tmp_path, changes, message):
 @pytest.mark.parametrize("changes", [changes for changes, _ in OLD_KEYS])
 def test_a_revision_with_an_old_key_starts_and_is_shown_and_applied_again(tmp_path, changes):
     old = store(changes)
-    assert StoredNode(tmp_path, old).open_sync().library.current.revision == old
+    assert StoredNode(tmp_path, old).open_sync().library.current.revision == replace(old, key_digests={"serve": ""})
     node = StoredNode(tmp_path, old, store(EDIT, 2))
     (shown,) = asyncio.run(describe_revisions(node.open_sync(), HistoryRequest((1,))))
     assert shown["text"] == old.text

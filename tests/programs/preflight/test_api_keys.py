@@ -6,7 +6,6 @@ import pytest
 
 from tests.programs.conftest import CALLER, by_name
 from yrnode.config.load import load_cluster
-from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.model.redaction import Redactor
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.rank_keys import load_with_keys
@@ -14,8 +13,7 @@ from yrnode.node.revisions.rendering import Renderer
 from yrnode.process.lock import lock_node
 from yrnode.programs import specs
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
-from yrnode.programs.node_facts import collect_node_facts
-from yrnode.programs.saved_keys import FILE, save_keys
+from yrnode.programs.saved_keys import save_keys
 from yrnode.programs.vllm.preflight.api_keys import check_api_keys, find_key_problems
 
 VARIABLE = "VLLM_API_KEY"
@@ -43,14 +41,6 @@ def load(tmp_path):
     return create
 
 
-def start(host):
-    """Leave in `state_dir` what a daemon leaves."""
-    state_dir = host.directories.state_dir
-    state_dir.mkdir(exist_ok=True)
-    save_keys(host.cluster, state_dir, host.caller_env, host.key_origin)
-    (state_dir / "revisions").mkdir(exist_ok=True)
-
-
 def get_key(host, group="a"):
     return by_name(host)[f"rank/{group}/0"].env.get(VARIABLE)
 
@@ -76,7 +66,6 @@ def describe(host):
         ({"a": {"args": {"api-key": ["secret", "${MY_KEY}"]}}}, "the name of a variable"),
         ({"a": {"env": {VARIABLE: "$MY_KEY"}}}, "the name of a variable"),
         ({"groups": {"b": {"args": {"api-key": "secret"}}}}, "a: a has no API key, although b has one"),
-        ({"own": "secret", "is_secured": False}, "the node has run without it"),
     ],
 )
 def test_a_missing_key_is_refused_with_its_cause(load, settings, cause):
@@ -94,6 +83,7 @@ def test_a_missing_key_is_refused_with_its_cause(load, settings, cause):
     [
         ({}, None),
         ({"own": "own"}, "own"),
+        ({"own": "own", "is_secured": False}, "own"),
         ({"own": "own", "script": "export VLLM_API_KEY=script\n"}, "script"),
         ({"own": "own", "script": "export VLLM_API_KEY=script\n", "is_secured": False}, "script"),
         ({"own": "own", "env": {VARIABLE: "${VLLM_API_KEY}"}}, "own"),
@@ -136,59 +126,11 @@ def test_a_relay_needs_the_keys_of_the_groups_on_other_nodes(load):
     assert describe(load(**settings, spares=["n0"], etcd={"nodes": ["n1"]})).startswith("a: VLLM_API_KEY of a is")
 
 
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        ({"own": "kept"}, {}),
-        ({"own": "kept"}, {"own": ""}),
-        ({"own": "kept"}, {"script": "true\n"}),
-        ({"script": "export VLLM_API_KEY=kept\n"}, {"script": "export VLLM_API_KEY=\n"}),
-        ({"script": "export VLLM_API_KEY=kept\n", "is_secured": False}, {"script": "true\n", "is_secured": False}),
-        (
-            {"script": "export K=kept\n", "env": {"L": "${K}", VARIABLE: "${L}"}},
-            {"script": "true\n", "env": {"L": "${K}", VARIABLE: "${L}"}},
-        ),
-    ],
-)
-def test_a_lost_key_is_kept_and_reported(load, tmp_path, before, after):
-    start(load(**before))
-    assert (tmp_path / "state" / FILE).stat().st_mode & 0o777 == 0o600
-    for _ in range(2):
-        host = load(**after)
-        assert get_key(host) == "kept"
-        assert "has lost its value" in describe(host)
-        start(host)
-    opened = load({"unset": [VARIABLE]}, **after)
-    assert (describe(opened), get_key(opened)) == ("", None)
-    assert describe(load(**before)) == ""
-
-
-def test_a_key_ends_with_its_script(load):
-    start(load(script="export VLLM_API_KEY=old\n"))
-    assert get_key(load(script="export VLLM_API_KEY=new\n")) == "new"
-    host = load()
-    assert (describe(host), get_key(host)) == ("", None)
-
-
-@pytest.mark.parametrize("first", [{}, {"own": "own", "is_secured": False}, None])
-def test_a_node_that_has_run_without_its_own_key_stays_so(load, tmp_path, first):
-    if first is None:
-        # yrnode 0.6.0 has run here, and the cluster was secured while it was stopped.
-        (tmp_path / "state/revisions").mkdir(parents=True)
-    else:
-        start(load(**first))
-    for _ in range(2):
-        host = load(own="own")
-        assert get_key(host) is None
-        assert "the node has run without it" in describe(host)
-        start(host)
-    assert describe(load()) == ""
-
-
 @pytest.mark.parametrize("of_daemon", [None, "of-the-daemon"])
 @pytest.mark.parametrize("of_shell", [None, "of-a-client"])
 def test_a_command_uses_the_key_of_the_running_daemon(load, tmp_path, of_daemon, of_shell):
-    start(load(own=of_daemon))
+    (tmp_path / "state").mkdir()
+    save_keys(tmp_path / "state", [], (), of_daemon)
     with lock_node(tmp_path / "state"):
         host = load(own=of_shell)
     assert (describe(host), get_key(host)) == ("", of_daemon)
@@ -213,14 +155,6 @@ def test_the_flag_stays_where_the_variable_would_leave_the_rank_open(load, tmp_p
     rust = {"args": {"api-key": "key"}, "env": {"VLLM_USE_RUST_FRONTEND": "1"}}
     for group in (overridden, rust):
         assert "--api-key" in by_name(load(group))["rank/a/0"].argv
-
-
-def test_a_node_without_the_key_of_the_other_daemons_differs(load):
-    def collect(own):
-        return collect_node_facts(PreflightContext(load(own=own), ()))
-
-    facts = {"n0": collect("secret"), "n1": collect("secret"), "n2": collect(None)}
-    assert list(find_odd_nodes(facts)) == [("n2", "the daemon's VLLM_API_KEY is unset, but set on n0, n1")]
 
 
 @pytest.mark.parametrize("script", ["export VLLM_API_KEY=$(cat /missing)\n", "VLLM_API_KEY=secret\n", "true\n"])

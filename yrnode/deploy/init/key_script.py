@@ -15,6 +15,7 @@ from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE, list_rank_keys
 
+NO_KEY_LINE = "generate_api_key: false  # every host can use the model\n"
 _ENV_FROM = re.compile(r"(?m)^env_from:.*\n(?: .*\n)*|^(?=(?:env|etcd|datasystem|router|groups):)")
 """Matches that section, or else the place for it."""
 

@@ -40,7 +40,7 @@ from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.vllm.preflight import model_files, npus
-from yrnode.programs.vllm.preflight.facts import DAEMON_KEY_FACT, MODEL_FACT
+from yrnode.programs.vllm.preflight.facts import MODEL_FACT
 from yrnode.programs.vllm.preflight.fast_recovery import COMPILED_FILES
 
 _BASE = Path(DEFAULT_FILE).parent
@@ -191,11 +191,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     models = {group.model for group in cluster.groups.values() if os.path.isabs(group.model)}
     return Inspection(
         findings=[*dict.fromkeys(apply_warn_only(findings, cluster)), *check_listen_address(cluster, node)],
-        facts={
-            name: value
-            for name, value in collect_node_facts(context).items()
-            if not name.startswith((MODEL_FACT, DAEMON_KEY_FACT))
-        },
+        facts={name: value for name, value in collect_node_facts(context).items() if not name.startswith(MODEL_FACT)},
         models={model: _describe_files(Path(model)) for model in models if os.path.isdir(model)},
         env=env,
         daemon=daemon.cmdline() if daemon else [],

@@ -128,6 +128,7 @@ NOTICES_ZH = {
         "请让该命令改用 127.0.0.1 的其他端口，并将其设为 router.relay.router_port。"
     ),
     "replaced-mounts": "主机已替换 {paths}，{nodes} 上的容器仍使用旧文件；若内容不同，请重启容器（rank 随之重启）。",
+    "changed-key": "{groups} 的 API 密钥在其来源中已更改，尚未生效；请应用并上线。",
     "old-key": "在 {groups} 上线之前，旧的 API 密钥仍然有效。",
     "no-key": "在 {groups} 上线之前，不带 API 密钥的请求仍可通过。",
     "rejecting-settings": "{target} 会拒绝 {other} 能接受的部分请求：两者的 {settings} 不同。中继会改用其他副本。",

@@ -10,13 +10,17 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.relay import ADD_RELAY
 from yrnode.config.routed_groups import list_answering_groups
 from yrnode.config.router import CLOSING
-from yrnode.model.errors import UsageError
+from yrnode.config.stored_values import assign_key_digests
+from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.named_key import NamedKeys
 from yrnode.model.revision import Revision
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.node.revisions.file_keys import compare_keys
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.revisions.revision_sync import is_etcd_trusted
+from yrnode.policy.revisions.api_keys import SourceKeys, find_source_problem
+from yrnode.programs.key_sources import collect_usable_keys, declines_key, has_same_source
+from yrnode.programs.saved_keys import digest_keys
 from yrnode.programs.specs import collect_client_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 
@@ -31,12 +35,74 @@ def explain_open_router(cluster: Cluster) -> str:
     return f"the relay checks no API key; {CLOSING}" if router.is_open else ""
 
 
+def drop_generated_key(new: LoadedRevision, current: LoadedRevision) -> LoadedRevision:
+    """Return the new revision without the generated key, if its file has just got `generate_api_key: false`."""
+    if new.cluster.generate_api_key or not current.cluster.generate_api_key:
+        return new
+    return replace(new, revision=replace(new.revision, generated_key=""), cluster=new.cluster.with_generated_key(""))
+
+
 def evaluate_scripts(renderer: Renderer, new: LoadedRevision, current: LoadedRevision) -> LoadedRevision:
     """Return the new revision with its environment. Scripts run only if they differ from the current ones."""
-    scripts = [(each.cluster.env_from, each.revision.scripts_changed_in) for each in (new, current)]
+    scripts = [
+        (each.cluster.env_from, each.revision.scripts_changed_in, each.revision.generated_key)
+        for each in (new, current)
+    ]
     if scripts[0] == scripts[1]:
         return replace(new, engine_env=current.engine_env, error=current.error)
     return renderer.load_revision(new.revision, new.cluster)
+
+
+def add_key_digests(
+    renderer: Renderer, new: LoadedRevision, current: LoadedRevision, sources: SourceKeys
+) -> LoadedRevision:
+    """Return the new revision with the digests of the keys that result, as far as they are known.
+
+    Raises RequestRejected if a key has vanished, or differs between nodes.
+    """
+    applied = current.revision.key_digests or {}
+    usable = {} if new.error else collect_usable_keys(renderer.create_key_host(new))
+    problems = {name: find_source_problem(name, applied.get(name, ""), found) for name, found in sources.items()}
+    vanished = {name: problem for name, problem in problems.items() if problem and not any(sources[name].values())}
+    digests: dict[str, str] = {}
+    for name, group in new.cluster.groups.items():
+        problem = None
+        if has_same_source(current.cluster, new.cluster, name):
+            problem = problems.get(name)
+            found = [*sources.get(name, {}).values(), *([applied[name]] if name in applied else [])]
+            digests |= {name: found[0]} if found else {}
+        elif name in usable:
+            digests |= {name: digest_keys(usable[name])} if usable[name] else {}
+            if usable[name] in ((), (new.cluster.generated_key,)) and not declines_key(group):
+                # A new group may be one that was renamed.
+                problem = vanished.get(name) if name in applied else next(iter(vanished.values()), None)
+        if problem:
+            raise RequestRejected(f"apply: {problem.message}; {problem.detail}")
+    revision = _mark_replaced_keys(replace(new.revision, key_digests=digests), current.revision)
+    return replace(new, revision=revision, cluster=assign_key_digests(new.cluster, revision))
+
+
+def inherit_key_digests(new: Revision, current: Revision, before: Cluster, after: Cluster) -> Revision:
+    """Return the new revision with the present keys of the groups whose sources it leaves as they are."""
+    if current.key_digests is None:
+        return new
+    digests = {name: digest for name, digest in current.key_digests.items() if has_same_source(before, after, name)}
+    return _mark_replaced_keys(replace(new, key_digests=digests), current)
+
+
+def list_rekeyed_groups(old: Revision, new: Revision) -> list[str]:
+    """List the groups that are known to have other keys in the new revision."""
+    before = old.key_digests or {}
+    return [name for name, digest in (new.key_digests or {}).items() if before.get(name, digest) != digest]
+
+
+def _mark_replaced_keys(new: Revision, current: Revision) -> Revision:
+    """Record which groups no longer have their first keys. A generated key is a setting of its own."""
+    before, after = current.key_digests or {}, new.key_digests or {}
+    generated = digest_keys([new.generated_key]) if new.generated_key else None
+    first = {name: before[name] for name in list_rekeyed_groups(current, new) if after[name] != generated}
+    first |= current.replaced_keys
+    return replace(new, replaced_keys={name: old for name, old in first.items() if after.get(name, old) != old})
 
 
 def list_open_groups(loaded: LoadedRevision) -> list[str]:
@@ -87,7 +153,9 @@ def list_key_warnings(
     renderer: Renderer, new: LoadedRevision, current: LoadedRevision, known: Sequence[Revision]
 ) -> Iterator[str]:
     """Yield the lines of a plan about API keys. `known`: the earlier revisions, oldest first."""
-    if new.revision.generated_key != current.revision.generated_key:
+    if current.uses_generated_key and not new.revision.generated_key:
+        yield f"{WARNING_MARK}removes the generated API key, so every host can use the ranks that have no other one"
+    elif new.revision.generated_key and not current.revision.generated_key:
         yield "the ranks without an API key get a generated one, which closes their ports with their rollout"
         if is_etcd_trusted(new.cluster) and not new.cluster.etcd.is_protected:
             yield f"{WARNING_MARK}every client of this etcd can read that key; give etcd certificates"

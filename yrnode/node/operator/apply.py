@@ -29,7 +29,14 @@ from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK, shorten_names
-from yrnode.node.operator.api_keys import evaluate_scripts, keep_closed, list_key_warnings
+from yrnode.node.operator.api_keys import (
+    add_key_digests,
+    drop_generated_key,
+    evaluate_scripts,
+    keep_closed,
+    list_key_warnings,
+    list_rekeyed_groups,
+)
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
@@ -81,6 +88,8 @@ async def apply_revision(
     earlier = await find_revision(sync, request.number) if request.number else None
     if earlier:
         request = replace(request, text=earlier.text, file=f"revision {request.number}")
+    key_watch = sync.validator.key_watch
+    present = await key_watch.compare_sources()
     async with sync.lock:
         snapshot = await _read_current(sync, request)
         stored = snapshot.cluster.current_revision
@@ -95,14 +104,20 @@ async def apply_revision(
         sources = [earlier] if earlier else [*known, current.revision]
         revision = await asyncio.to_thread(renderer.interpret_text, revision, sources, request.file)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
-        new = await asyncio.to_thread(evaluate_scripts, renderer, new, current)
         named_keys = state.named_keys or NamedKeys()
-        if adds_key or named_keys.by_hash or revision.generated_key:
+        new = new if named_keys.by_hash else drop_generated_key(new, current)
+        new = await asyncio.to_thread(evaluate_scripts, renderer, new, present)
+        if adds_key or named_keys.by_hash:
             new = await asyncio.to_thread(
                 keep_closed, new, current, named_keys, request.file, is_rollback=bool(earlier)
             )
+        # Another node may have added the digests of groups whose keys this one does not know.
+        digests = next(each.key_digests for each in known if each.id == current.revision.id)
+        before = replace(current, revision=current.revision.add_key_digests(digests))
+        new = await asyncio.to_thread(add_key_digests, renderer, new, before, key_watch.collect_sources())
         with_text = is_etcd_trusted(new.cluster) or not new.revision.generated_key
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
+        has_other_values |= bool(list_rekeyed_groups(before.revision, new.revision))
         if has_other_values:
             _reject_mixed_versions(snapshot, new.cluster)
             await asyncio.to_thread(reject_closed_entry, _find_entry(sync.library), new.cluster, request.file)

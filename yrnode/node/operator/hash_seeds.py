@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from yrnode.config.hash_seeds import assign_hash_seeds
+from yrnode.config.stored_values import assign_hash_seeds
 from yrnode.model.grouping import group_pairs
 from yrnode.model.limits import END
 from yrnode.model.rendered import RenderedRevision

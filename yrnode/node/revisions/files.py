@@ -11,7 +11,7 @@ from pathlib import Path
 
 from yrnode.model.limits import Name
 from yrnode.model.replacement import Replacements
-from yrnode.model.revision import Revision, RolloutState, get_number
+from yrnode.model.revision import Revision, RolloutState, get_number, split_id
 from yrnode.model.spec import CheckLimits
 from yrnode.store.saved_file import SavedFile
 
@@ -57,12 +57,15 @@ class RevisionFiles:
         return sorted(filter(get_number, names), key=get_number, reverse=True)
 
     def load_text(self, revision_id: str) -> Revision | None:
+        if len(parts := split_id(revision_id)) == 2:
+            settings, keys = map(self.load_text, parts)
+            return settings.take_keys(keys) if settings and keys else None
         file = SavedFile(self._texts / f"{revision_id}.json", Revision)
         revision = file.load() if get_number(revision_id) else None
         return revision if revision is not None and revision.id == revision_id else None
 
     def save_text(self, revision: Revision) -> None:
-        if self.load_text(revision.id) != revision:
+        if not revision.keys_from and self.load_text(revision.id) != revision:
             SavedFile(self._texts / f"{revision.id}.json", Revision).write(revision)
 
     def remove_text(self, revision_id: str) -> None:

@@ -30,6 +30,8 @@ def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, 
     A node's first revision is also that of its targets, unless one already runs from the node's own file.
     """
     before = state.revisions.current
+    if current != before:
+        state.revisions = replace(state.revisions, source_keys={})
     state.revisions = replace(state.revisions, current=current, is_provisional=False, rendered=rendered)
     for name, target in rendered[current].targets.items():
         if target.state_place is StatePlace.EVERY_NODE:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import list_fixed_changes
+from yrnode.config.paths import GENERATED_KEY_FILE
 from yrnode.config.running_cluster import combine_revisions
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.layout import ROUTER
@@ -20,10 +21,13 @@ from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scri
 from yrnode.node.revisions.installation import set_current_revision
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
+from yrnode.process.paths import read_text
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.programs.saved_keys import save_keys
 from yrnode.store.revisions import list_old_revisions
 from yrnode.util import threads
+from yrnode.util.failure_counts import FAILURES
+from yrnode.util.synced_files import replace_file
 from yrnode.util.threads import Lane
 
 
@@ -79,11 +83,29 @@ class RevisionLibrary:
                 self._secrets.add_secrets(revision.cluster, self.renderer.file, rendered[revision_id].specs, api_keys)
             except (UsageError, ValueError) as e:
                 unavailable[revision_id] = self._secrets(str(e).splitlines()[0])
-        for revision in sorted(loaded.values(), key=lambda each: each.revision.number):
-            if not revision.error:
-                save_keys(revision.cluster, renderer.state_dir, renderer.caller_env, revision.key_origin)
+        self._save_keys(loaded.values())
+        self._save_generated_key(loaded[current])
         usable = {name: found for name, found in loaded.items() if name in rendered or name == current}
         return RevisionSet(current, usable, rendered, unavailable)
+
+    def _save_keys(self, loaded: Collection[LoadedRevision]) -> None:
+        """Save the API keys, and then the digests that this node has added to the saved revisions."""
+        used = {digest for each in loaded for digest in (each.revision.key_digests or {}).values()}
+        keys = (keys for each in loaded for keys in each.own_keys)
+        save_keys(self.renderer.state_dir, keys, used, self.renderer.own_key)
+        saved = self.files.list_ids()
+        for revision in (each.revision for each in loaded if each.revision.id in saved):
+            with contextlib.suppress(OSError):
+                self.files.save_text(revision)
+
+    def _save_generated_key(self, current: LoadedRevision) -> None:
+        """Write the generated key to a file for the operator, or remove that file if the revision has no such key."""
+        file, key = self.renderer.state_dir / GENERATED_KEY_FILE, current.revision.generated_key
+        with contextlib.suppress(OSError), FAILURES.attempt(f"save {file}", OSError):
+            if not key:
+                file.unlink(missing_ok=True)
+            elif read_text(file).strip() != key:
+                replace_file(file, f"{key}\n".encode())
 
     async def prepare_revisions(
         self, chosen: str, loaded: dict[str, LoadedRevision], unavailable: dict[str, str]
@@ -126,7 +148,8 @@ class RevisionLibrary:
 
     def _read_again(self, renderer: Renderer) -> RevisionSet:
         loaded = {
-            key: replace(old, cluster=renderer.parse_revision(old.revision)) for key, old in self.loaded.items()
+            key: renderer.keep_keys(replace(old, cluster=renderer.parse_revision(old.revision)))
+            for key, old in self.loaded.items()
         }
         return self.render_revisions(loaded, self.node_state.revisions.current, renderer)
 

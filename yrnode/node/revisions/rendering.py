@@ -13,25 +13,26 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_access import needs_warning
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
-from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
+from yrnode.config.paths import GENERATED_KEY_FILE
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
 from yrnode.config.routed_groups import build_router_layout
+from yrnode.config.stored_values import assign_hash_seeds, assign_key_digests
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.replacement import Replacement, Replacements
 from yrnode.model.revision import Revision, name_revision
-from yrnode.model.rollout_target import GENERATED_KEY_SETTING
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.datasystem_release import select_release
-from yrnode.programs.base.spec.host import Host, KeyOrigin
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import reject_unknown_checks
+from yrnode.programs.key_sources import get_daemon_key
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
-from yrnode.programs.saved_keys import load_node_keys
+from yrnode.programs.saved_keys import UNKNOWN_KEYS, digest_keys, keep_keys, load_saved_keys
 from yrnode.programs.specs import build_specs, collect_client_keys, evaluate_engine_env
 
 
@@ -40,13 +41,32 @@ class LoadedRevision:
     """A revision with its parsed cluster file.
 
     `engine_env`: after the scripts of `env_from`. With an `error`, it may lack their variables.
+    `own_keys`: the API keys of its groups that this node has found in their sources.
+    `source_keys`, `file_times`: what the sources of its API keys gave when it was loaded, and their files' times.
     """
 
     revision: Revision
     cluster: Cluster
     engine_env: Mapping[str, str] = field(default_factory=dict)
     error: str = ""
-    key_origin: KeyOrigin = field(default_factory=KeyOrigin)
+    own_keys: tuple[tuple[str, ...], ...] = field(default=(), repr=False)
+    source_keys: Mapping[str, str] = field(default_factory=dict)
+    file_times: Mapping[Path, int] = field(default_factory=dict)
+
+    @property
+    def uses_generated_key(self) -> bool:
+        return digest_keys([self.revision.generated_key]) in (self.revision.key_digests or {}).values()
+
+    @property
+    def lacking_keys(self) -> dict[str, str]:
+        """For each group whose API keys this node needs and has never had: a message."""
+        groups = self.cluster.groups
+        advice = "give all nodes the same one; for a key in its own environment, restart yrnode"
+        return {
+            name: f"{name} needs the key {groups[name].keys.digest}, but this node has {own or 'none'}; {advice}"
+            for name, own in self.source_keys.items()
+            if groups[name].keys.kept == UNKNOWN_KEYS
+        }
 
     def select_settings(self, current: LoadedRevision) -> RevisionSettings:
         """Return the settings that a rollout compares."""
@@ -71,6 +91,11 @@ class Renderer:
     def _base(self) -> Path:
         return Path(self.file).absolute().parent
 
+    @property
+    def own_key(self) -> str | None:
+        """The API key in yrnode's own environment."""
+        return get_daemon_key(self.caller_env)
+
     def parse_file(self, revision: Revision, name: str) -> ClusterFile:
         """Parse the text of a revision, which messages call `name`. Raises UsageError."""
         return parse_revision_text(revision, name, self._base)
@@ -94,6 +119,7 @@ class Renderer:
     def parse_placed(self, revision: Revision, name: str) -> Cluster:
         """Return its values with the replacements of nodes and the seeds. `name`: for messages. Raises UsageError."""
         placed = apply_replacements(self.parse_text(revision, name), revision, self.replacements)
+        placed = assign_key_digests(placed, revision)
         return assign_hash_seeds(placed, revision.hash_seeds).with_generated_key(revision.generated_key)
 
     def parse_revision(self, revision: Revision) -> Cluster:
@@ -128,19 +154,28 @@ class Renderer:
         env = environment.filter_environment(self.caller_env, engine=True)
         if errors := find_world_writable_files(*cluster.env_scripts):
             return LoadedRevision(revision, cluster, env, errors[0])
-        keys = load_node_keys(cluster, self.state_dir, self.caller_env, is_daemon=True)
         try:
-            engine_env, origin = evaluate_engine_env(keys, cluster.env_from, env)
+            engine_env = evaluate_engine_env(cluster, cluster.env_from, env, self.own_key)
         except UsageError as e:
             return LoadedRevision(revision, cluster, env, e.lines[0])
-        return LoadedRevision(revision, cluster, engine_env, key_origin=origin)
+        return self.keep_keys(LoadedRevision(revision, cluster, engine_env))
+
+    def keep_keys(self, loaded: LoadedRevision) -> LoadedRevision:
+        """Return it with the API keys of its revision, as far as this node has them."""
+        cluster = assign_key_digests(loaded.cluster, loaded.revision)
+        saved = load_saved_keys(self.state_dir).add(loaded.own_keys)
+        return replace(loaded, cluster=keep_keys(cluster, loaded.engine_env, saved))
 
     def create_host(self, loaded: LoadedRevision, current: Cluster) -> Host:
         cluster = select_release(merge_current_keys(loaded.cluster, current), self.caller_env)
         own = cluster.nodes[self.node]
         nic = own.nic or find_interface(own.address)
         copied = find_copied_datasystem(cluster, self.caller_env)
-        return Host(cluster, self.node, self.caller_env, loaded.engine_env, nic, copied, loaded.key_origin)
+        return Host(cluster, self.node, self.caller_env, loaded.engine_env, nic, copied)
+
+    def create_key_host(self, loaded: LoadedRevision) -> Host:
+        """Return a host with only what its API keys depend on."""
+        return Host(loaded.cluster, self.node, self.caller_env, loaded.engine_env)
 
     def render_revision(
         self, loaded: LoadedRevision, current: LoadedRevision, others: Iterable[LoadedRevision] = ()
@@ -152,6 +187,8 @@ class Renderer:
         known = (loaded, current, *others)
         own = next((each for each in known if self.node in each.cluster.active_nodes), None)
         rendered = replace(render_layouts(loaded, current), replacements=self.list_replacements(loaded.revision))
+        if loaded.uses_generated_key:
+            rendered = replace(rendered, generated_key_file=str(self.state_dir / GENERATED_KEY_FILE))
         if own is None:
             return rendered
         if not loaded.error and any(self._runs_relay(each.cluster) for each in known):
@@ -207,8 +244,10 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         is_etcd_open=needs_warning(cluster),
         is_entry_open=bool(cluster.router and cluster.router.is_left_open),
         has_bare_proxy=has_bare_proxy(cluster),
+        key_digests=loaded.revision.key_digests or {},
+        lacking_keys=loaded.lacking_keys,
+        is_guarded=bool(cluster.router and not cluster.router.is_open),
         shares_prefix_cache=cluster.share_prefix_cache,
-        closed_targets=frozenset(name for name, own in old.by_target.items() if GENERATED_KEY_SETTING in own.values),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         is_secured=cluster.is_secured,
         error=loaded.error,

@@ -15,7 +15,15 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import FIRST_READING, Revision, find_reading, get_number, list_hashes, name_revision
+from yrnode.model.revision import (
+    FIRST_READING,
+    Revision,
+    find_reading,
+    get_number,
+    list_hashes,
+    name_revision,
+    split_id,
+)
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
@@ -114,7 +122,9 @@ class RevisionSync:
             log.info("cannot synchronize the revisions: %s", e)
             return False
         has_failed_script = any(loaded.error for loaded in self.library.loaded.values())
-        return is_placed and not has_failed_script and not self.node_state.revisions.unavailable
+        # The sources give only the current keys, so it would not help to read them again for an old revision.
+        lacks_keys = bool(self.library.current.lacking_keys)
+        return is_placed and not has_failed_script and not lacks_keys and not self.node_state.revisions.unavailable
 
     def _awaits_other_nodes(self, snapshot: Snapshot) -> bool:
         """Whether it is too early to take the cluster for a new one. Only this node's disk may be empty."""
@@ -167,10 +177,11 @@ class RevisionSync:
         """Return by ID the loaded revisions, and why the others cannot be loaded. Failed scripts run again."""
         loaded = {}
         unavailable = {}
-        for revision_id in needed:
+        # One with the keys of another revision is made from the saved texts of both.
+        for revision_id in sorted(needed, key=lambda each: len(split_id(each))):
             known = self.library.loaded.get(revision_id)
             try:
-                if known is None or known.error:
+                if known is None or known.error or known.lacking_keys:
                     revision = known.revision if known else await self._fetch_revision(revision_id)
                     known = await asyncio.to_thread(load_with_keys, self.library.renderer, revision)
                 loaded[revision_id] = known
@@ -206,14 +217,16 @@ class RevisionSync:
         return revision
 
     def _copy_defaults(self, revision: Revision) -> Revision:
-        """Copy `guards_entry` and `is_secured` from the current revision.
+        """Copy `guards_entry`, `is_secured` and the digests of the API keys from the current revision.
 
-        This node's own file does not show with which defaults the cluster has run.
+        This node's own file does not show with which defaults and keys the cluster has run.
         """
         own = self.library.current
         source = self.node_state.cluster.current_revision or own.revision
         # Where the mark decides on certificates, this connection has confirmed it. A restored value must not count.
         is_secured = own.revision.is_secured if uses_default_tls(own.cluster) else source.is_secured
+        if source.id == revision.id and source.key_digests:
+            revision = replace(revision, key_digests=source.key_digests).add_key_digests(revision.key_digests)
         return replace(revision, guards_entry=source.guards_entry, is_secured=is_secured)
 
     async def _save_revisions_of_file(self) -> None:
@@ -260,7 +273,7 @@ class RevisionSync:
                 self._seen_in_etcd[revision_id] = connection
 
     def _may_store(self, loaded: LoadedRevision) -> bool:
-        if loaded.revision.generated_key and not self.trusts_etcd:
+        if loaded.revision.keys_from or (loaded.revision.generated_key and not self.trusts_etcd):
             return False
         return not find_storage_problem(loaded.revision, loaded.cluster, self.library.current.cluster)
 

@@ -86,6 +86,7 @@ def find_local_config(
         found = keep_security(keep_reading(found, renderer.state_dir), renderer.state_dir)
         origin = f"the first start on {name}"
         first = Revision(1, found.text, origin, time.time(), reading=found.reading)
+        first = replace(first, key_digests=None if had_first_format(renderer.state_dir) else {})
         router = found.cluster.router
         guards_entry = router is None or not router.is_left_open
         first = replace(first, guards_entry=guards_entry, is_secured=found.cluster.is_secured)

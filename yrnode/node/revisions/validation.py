@@ -27,6 +27,7 @@ from yrnode.model.revision import RevisionCheck, get_number, list_hashes, name_r
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
+from yrnode.node.revisions import key_watch
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.revisions.served_files import find_served_cluster, has_served
@@ -89,6 +90,10 @@ class RevisionValidator:
         self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
         self._tasks["weights"] = background.start_periodic_task("weights", self._read_weights_times, FILE_PERIOD_S)
         self._tasks["used"] = background.start_periodic_task("used weights", self._read_used_times, FILE_PERIOD_S)
+        self.key_watch = key_watch.KeyWatch(library, events)
+        self._tasks["keys"] = background.start_periodic_task(
+            "API keys", self.key_watch.check_sources, key_watch.PERIOD_S
+        )
         # Kubernetes replaces all files of a ConfigMap at each change, so only containers of `yrnode deploy` count.
         if self._state.revisions.own_image:
             self._tasks["mounts"] = background.start_periodic_task("mounts", self._read_mounts, MOUNTS_PERIOD_S)
@@ -97,7 +102,9 @@ class RevisionValidator:
         """Begin to check a new revision, and end the checks of the previous one."""
         revisions = snapshot.revisions
         chosen = choose_current(snapshot)
-        error = revisions.rendered[chosen].error if chosen == revisions.current else revisions.unavailable.get(chosen)
+        error = (
+            revisions.rendered[chosen].problem if chosen == revisions.current else revisions.unavailable.get(chosen)
+        )
         subject = chosen, error, snapshot.node_name in revisions.spares.machines
         if error is None or self._subject == subject:
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind
-from yrnode.model.layout import find_cache
+from yrnode.model.layout import ROUTER, find_cache
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import get_number, name_revision
 from yrnode.policy.components.cached_blocks import describe_start_blocker, has_missed_empty_cache
@@ -26,6 +26,8 @@ def find_revision_blocker(component: ComponentView, facts: Facts) -> str:
     rendered = revisions.rendered[revision]
     if rendered.error and rendered.targets[target].uses_scripts:
         return f"{name} ({rendered.error})"
+    if problem := _find_lacking_keys(target, facts):
+        return f"{name} ({problem})"
     if group is None or group.kind is GroupKind.CACHE:
         return ""
     state = group.record.rollout
@@ -40,6 +42,15 @@ def find_revision_blocker(component: ComponentView, facts: Facts) -> str:
     if cache and not (cache in facts.groups and facts.groups[cache].members):
         return "a worker on this node"
     return _find_used_resource(group, facts)
+
+
+def _find_lacking_keys(target: str, facts: Facts) -> str:
+    """Describe the API keys that a group lacks here. A router starts if it has those of any of its groups."""
+    revisions = facts.revisions
+    groups = facts.router_layout.groups if target == ROUTER else (target,)
+    rendered = {name: revisions.rendered.get(revisions.assigned.get(name, "")) for name in groups}
+    problems = [each.lacking_keys.get(name, "") if each else "" for name, each in rendered.items()]
+    return problems[0] if problems and all(problems) else ""
 
 
 def describe_first_revision(facts: Facts) -> str:

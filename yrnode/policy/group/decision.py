@@ -240,7 +240,7 @@ def _record_stability(group: GroupView, facts: Facts) -> WriteRecords | None:
     if group.kind is GroupKind.CACHE and ready_since is None and is_serving(group.name, facts):
         # With a fenced node or a stopped worker, the cache is never ready on all nodes.
         ready_since = group.record_read_at
-    proven = trial.record_group_success(group, ready_since, facts) if _is_writer(group, facts) else None
+    proven = trial.record_success(group.record.rollout, ready_since, facts.now) if _is_writer(group, facts) else None
     if proven is None or (proven.has_served and any(report.awaits_probes for report in reports)):
         return None
     if not proven.may_return and trial.awaits_joined_groups(group, facts):

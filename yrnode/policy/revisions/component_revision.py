@@ -10,11 +10,13 @@ from dataclasses import replace
 
 from yrnode.model.action import Catch, SaveRollout
 from yrnode.model.facts import ComponentView, Facts
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.components.successors import find_failed_rollout
 from yrnode.policy.revisions import trial
+from yrnode.policy.revisions.api_keys import follow_kept_keys, keep_keys
 from yrnode.policy.revisions.spare_rollouts import is_idle_spare
 
 
@@ -46,7 +48,14 @@ def _finish_trial(name: str, state: RolloutState, facts: Facts) -> SaveRollout |
     can_return = state.may_return and good and good.list_specs(name)
     if can_return and (cause := next(filter(None, (trial.find_component_failure(p, facts) for p in parts)), None)):
         reason = str(replace(cause, node=facts.node_name))
-        return SaveRollout(name, state.return_to_good(reason))
+        returned = keep_keys(name, state.return_to_good(reason), facts.revisions)
+        return SaveRollout(name, returned) if returned else None
+    if name == ROUTER and (followed := follow_kept_keys(state, facts)):
+        return SaveRollout(name, followed)
+    new = facts.revisions.rendered.get(state.revision)
+    if name == ROUTER and good and new and new.is_guarded and not good.is_guarded:
+        # A rollback would open the endpoint again, so this revision is good as soon as it is ready.
+        state = replace(state, good="")
     is_ready = all(part.state is ComponentState.READY and part.exit_cause is None for part in parts)
     if is_ready and (proven := trial.record_success(state, component.ready_at, facts.now)):
         return SaveRollout(name, proven)

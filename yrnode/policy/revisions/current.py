@@ -8,9 +8,10 @@ from __future__ import annotations
 from yrnode.model.derived import derive_once
 from yrnode.model.facts import Facts
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import ComponentRollout, get_number
+from yrnode.model.revision import ComponentRollout, get_number, split_id
 from yrnode.model.rollout_target import StatePlace
 from yrnode.policy.cluster import protocol
+from yrnode.policy.revisions.api_keys import list_revisions_with_kept_keys
 
 MAX_REVISIONS_AHEAD = 10**6
 """No node can have missed more. A number that is further ahead is replaced, or none would be left for `apply`."""
@@ -64,7 +65,8 @@ def list_needed_revisions(facts: Facts) -> frozenset[str]:
     needed = {revisions.current, choose_current(facts), revisions.router_revision, *revisions.installed.values()}
     needed.update(revision for state in states for revision in (state.revision, state.good, state.returned_from))
     needed.update(request.rollout.revision for request in facts.operator_requests.values() if request.rollout)
-    return frozenset(filter(get_number, needed))
+    needed.update(list_revisions_with_kept_keys(states, facts))
+    return frozenset(each for revision in filter(get_number, needed) for each in (revision, *split_id(revision)))
 
 
 def list_component_rollouts(name: str, facts: Facts) -> dict[str, ComponentRollout]:

@@ -12,7 +12,8 @@ The group record holds the `RolloutState`, and these rules keep the invariant:
 3. A rollback makes `good` the revision, which leaves none to roll back to. Later failures are ordinary restarts.
 4. Groups that cannot run beside the good revision roll back in the same transaction (`joined_groups.py`). If one of
    them could not run afterwards, none rolls back, and the failed group restarts with the revision that it has.
-5. A new or stopped group follows the current revision only until it starts, while none of its members runs.
+5. A rollback keeps the API keys of the failed revision (`api_keys.py`).
+6. A new or stopped group follows the current revision only until it starts, while none of its members runs.
 
 `trial.py` decides whether a revision has failed. `tests/simulation/revisions/invariants.py` checks the invariant
 under random faults (I, K and L).
@@ -33,6 +34,7 @@ from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.components.cached_blocks import collides
 from yrnode.policy.revisions import trial
+from yrnode.policy.revisions.api_keys import keep_keys
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import find_joined_groups, get_group_rollout, list_active_groups
 from yrnode.policy.revisions.key_collisions import list_block_changes, may_share_keys
@@ -141,7 +143,18 @@ def plan_rollback(group: str, reason: str, facts: Facts) -> dict[str, RolloutSta
     returning = (name for name in joined if states[name].revision != get_group_rollout(name, facts).revision)
     if any(_has_other_transfer(group, name, states[name].revision, facts) for name in returning):
         return None
-    return states if _can_run(states, facts) else None
+    return _keep_keys(states, facts) if _can_run(states, facts) else None
+
+
+def _keep_keys(states: dict[str, RolloutState], facts: Facts) -> dict[str, RolloutState] | None:
+    """Return the states with the API keys that the groups have now. None until those revisions are loaded."""
+    kept = {}
+    for name, state in states.items():
+        is_undone = state != get_group_rollout(name, facts)
+        if (final := keep_keys(name, state, facts.revisions) if is_undone else state) is None:
+            return None
+        kept[name] = final
+    return kept
 
 
 def _needs_undone_transfer(group: str, peer: str, revision: str, facts: Facts) -> bool:

@@ -63,6 +63,7 @@ def build_revision_report(facts: Facts) -> RevisionReport:
         revisions.used_weights_changed_at,
         revisions.image_stage,
         revisions.replaced_mounts,
+        revisions.source_keys,
     )
 
 

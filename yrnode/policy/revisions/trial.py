@@ -37,15 +37,6 @@ def record_success(state: RolloutState, ready_since: float | None, now: float) -
     return None if state.has_served else replace(state, has_served=True)
 
 
-def record_group_success(group: GroupView, ready_since: float | None, facts: Facts) -> RolloutState | None:
-    """Return a group's next state. A revision that closes it is good once ready, so that no rollback opens it."""
-    state = group.record.rollout
-    good, new = map(facts.revisions.rendered.get, (state.good, state.revision))
-    if good and new and group.name in new.closed_targets - good.closed_targets:
-        state = replace(state, good="")
-    return record_success(state, ready_since, facts.now)
-
-
 def awaits_joined_groups(group: GroupView, facts: Facts) -> bool:
     """Whether a group of the same rollout still starts. If that fails, this group has to roll back with it."""
     record = group.record

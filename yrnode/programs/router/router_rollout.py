@@ -14,6 +14,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
+from yrnode.config.stored_values import select_replaced_keys
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import LISTENER_DIGEST, RELAY_DIGEST, name_process_digest
@@ -110,6 +111,7 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
         "prefill and decode behind the router": bool(router.prefill),
         "router.api-key": sorted(keys),
         **({GENERATED_KEY_SETTING: "set"} if cluster.generated_key else {}),
+        **select_replaced_keys(cluster, groups),
     }
 
 

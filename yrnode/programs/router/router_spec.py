@@ -45,6 +45,7 @@ from yrnode.programs.router.proxy_keys import add_key_gate
 from yrnode.programs.router.router_api import RouterClient, build_headers
 from yrnode.programs.router.vllm_router import VllmRouter, count_engines
 from yrnode.programs.vllm.spec import rank_spec
+from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group
 
 NAME = ROUTER
@@ -255,7 +256,7 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
     groups = list_router_groups(host.cluster) if router.is_sample_proxy else router.prefill_groups
     keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups} - {""}
     # A key in the cluster file takes precedence, so that no script can make a stored revision invalid.
-    keys = keys - {rank_spec.get_api_key({}, host.engine_env)} or keys
+    keys = keys - {host.engine_env.get(API_KEY_VARIABLE)} or keys
     if len(keys) > 1:
         raise UsageError(f"router.kind: {router.kind} has only one API key; set the same key for both groups")
     return {**env, KEY_VARIABLE: keys.pop()} if keys else env
@@ -272,7 +273,7 @@ def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
     # This runs in the event loop, which must not read vLLM's config file.
     head = group, get_head_node(group), 0
     variables = environment.expand_variables(merge_rank_env(cluster, *head), env)
-    key = rank_spec.get_api_key(merge_rank_args(*head), variables)
+    key = rank_spec.get_api_key(group, merge_rank_args(*head), variables)
     if KEY_VARIABLE in cluster.router.env:
         key = environment.expand_variables(cluster.router.env, env)[KEY_VARIABLE]
     return key if key.isprintable() else ""

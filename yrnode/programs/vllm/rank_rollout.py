@@ -9,6 +9,7 @@ from yrnode.config.datasystem import CircuitBreaker
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.peers import find_peer
 from yrnode.config.served_models import collect_api_keys
+from yrnode.config.stored_values import select_replaced_keys
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
@@ -58,6 +59,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         settings[HANDOFF_SETTING] = True
     if cluster.generated_key and API_KEY_VARIABLE not in group.unset and not any(collect_api_keys(cluster, group)):
         settings[GENERATED_KEY_SETTING] = "set"
+    settings |= select_replaced_keys(cluster, [name])
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
     breaker = cluster.datasystem.breaker

@@ -3,26 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import NodeDirectories, get_node_directories
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs.base.spec.copied_datasystem import CopiedDatasystem
-
-
-@dataclass(frozen=True)
-class KeyOrigin:
-    """How the environment after `env_from` has got the variables for API keys."""
-
-    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
-    lost_variables: tuple[str, ...] = ()
-    """Those that have no value any more, and got the one of an earlier start."""
-    ignores_daemon_key: bool = False
-    """yrnode's own environment has a key, but the node has run without it."""
-    has_daemon_key: bool = False
-    """`env_from` begins with the key of yrnode's own environment."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +25,6 @@ class Host:
     nic: str | None = None
     """The node's network interface. None if the cluster file does not name it and no interface has the address."""
     copied_datasystem: CopiedDatasystem | None = None
-    key_origin: KeyOrigin = field(default_factory=KeyOrigin)
 
     @property
     def address(self) -> str:

@@ -32,6 +32,7 @@ class KeyProblem:
     """Why a rollout target must not start."""
 
     target: str
+    group: str
     message: str
     advice: str
     name: str = NAME
@@ -64,11 +65,11 @@ def _was_open(context: PreflightContext, name: str) -> bool:
 
 def find_key_problems(host: Host) -> list[KeyProblem]:
     """Find the problems of this node's ranks, and of the keys that its relay requires. The call blocks."""
-    found = (_find_problem(host, target, server) for target, server in _list_servers(host))
+    found = (_find_problem(host, target, server) for target, server in list_key_servers(host))
     return list(dict.fromkeys(filter(None, found)))
 
 
-def _list_servers(host: Host) -> Iterator[tuple[str, Server]]:
+def list_key_servers(host: Host) -> Iterator[tuple[str, Server]]:
     """Yield the servers whose keys this node needs, each with the rollout target that needs them."""
     cluster = host.cluster
     own = layout.list_node_groups(cluster, host.node)
@@ -89,43 +90,31 @@ def _list_servers(host: Host) -> Iterator[tuple[str, Server]]:
 def _find_problem(host: Host, target: str, server: Server) -> KeyProblem | None:
     name = server.group
     group = host.cluster.groups[name]
+    if group.keys.kept is not None:
+        return None
     args = merge_rank_args(group, server.node, server.first_rank)
     keys = list_rank_keys(host.cluster, group, host.engine_env, server)
     to_open = f"to serve without a key, set unset: [{API_KEY_VARIABLE}] in groups.{name}"
     if any(map(_NAME_OF_VARIABLE.fullmatch, keys)):
         message = f"the key of {name} is the name of a variable, because no shell replaces it in the cluster file"
         advice = f"write it with braces, as ${{NAME}}, and only in {API_KEY_VARIABLE} of env"
-        return KeyProblem(target, message, advice, is_missing=True)
+        return KeyProblem(target, name, message, advice, is_missing=True)
     if find_key_flag(args) is not None:
         if any(map(str.strip, keys)):
             return None
-        return KeyProblem(target, f"{API_KEY_FLAG} of {name} is empty", "set a key, or remove the flag")
+        return KeyProblem(target, name, f"{API_KEY_FLAG} of {name} is empty", "set a key, or remove the flag")
     if API_KEY_VARIABLE in group.unset or find_file_args(args) is None:
         return None
-    if lost := _list_lost_variables(host, group, server):
-        message = f"{lost[0]} has lost its value since an earlier start, so {name} keeps the key that it had"
-        return KeyProblem(target, message, f"set it again and restart yrnode; {to_open}", is_missing=True)
-    if not keys and host.key_origin.ignores_daemon_key:
-        message = f"{name} does not get the {API_KEY_VARIABLE} of yrnode's own environment, because the node has run "
-        advice = "export it in a new script of env_from once all clients send it, or restart yrnode without it"
-        return KeyProblem(target, f"{message}without it", advice)
     if cause := _explain_empty_key(host, group, server):
         state = "empty" if keys in ((), (host.cluster.generated_key,)) else "incomplete"
         message = f"{API_KEY_VARIABLE} of {name} is {state}, because {cause}"
-        return KeyProblem(target, message, f"correct that; {to_open}", is_missing=True)
+        return KeyProblem(target, name, message, f"correct that; {to_open}", is_missing=True)
     if not keys and target == name and (keyed := _find_group_with_key(host)):
         message = f"{name} has no API key, although {keyed} has one, so every host could use its ranks"
-        return KeyProblem(target, message, f"give it {API_KEY_FLAG} or {API_KEY_VARIABLE}; {to_open}", OPEN_MODELS)
+        return KeyProblem(
+            target, name, message, f"give it {API_KEY_FLAG} or {API_KEY_VARIABLE}; {to_open}", OPEN_MODELS
+        )
     return None
-
-
-def _list_lost_variables(host: Host, group: Group, server: Server) -> list[str]:
-    """List the lost variables without which the server would have another key."""
-
-    def list_keys(without: str) -> tuple[str, ...]:
-        return list_rank_keys(host.cluster, group, {**host.engine_env, without: ""}, server)
-
-    return [name for name in host.key_origin.lost_variables if list_keys(name) != list_keys("")]
 
 
 def _explain_empty_key(host: Host, group: Group, server: Server) -> str:

@@ -11,12 +11,9 @@ from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.base.preflight.query import NoResult
 from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
-from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 
 MODEL_FACT = "model "
 """The beginning of the names of the models' digests. Nodes of other versions publish the same names."""
-DAEMON_KEY_FACT = f"the daemon's {API_KEY_VARIABLE}"
-"""`deploy` does not compare it, because it does not know the environment of a daemon that has never run."""
 
 
 def collect_facts(context: PreflightContext) -> dict[str, str]:
@@ -31,8 +28,6 @@ def collect_facts(context: PreflightContext) -> dict[str, str]:
         **{f"{HASH_SEED_VARIABLE} of {rank.group}": rank.env.get(HASH_SEED_VARIABLE, "unset") for rank in unseeded},
         **_compute_model_digests(host.cluster, host.node),
     }
-    if host.cluster.is_secured:
-        facts[DAEMON_KEY_FACT] = "set" if host.key_origin.has_daemon_key else "unset"
     with contextlib.suppress(NoResult):
         if ranks and (packages := python_packages.read_packages(ranks[0])):
             facts |= {name: version for name, version in packages.versions.items() if version}

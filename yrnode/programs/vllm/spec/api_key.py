@@ -24,7 +24,15 @@ API_KEY_VARIABLE = "VLLM_API_KEY"
 def list_rank_keys(
     cluster: Cluster, group: Group, engine_env: Mapping[str, str], server: Server | None = None
 ) -> tuple[str, ...]:
-    """List the keys that a server of the group accepts, by default its head. Without any, it accepts every request.
+    """List the keys that a server of the group accepts, by default its head. Without any, it is open."""
+    kept = group.keys.kept
+    return list_source_keys(cluster, group, engine_env, server) if kept is None else kept
+
+
+def list_source_keys(
+    cluster: Cluster, group: Group, engine_env: Mapping[str, str], server: Server | None = None
+) -> tuple[str, ...]:
+    """List the keys that the sources give a server now.
 
     As in vLLM, the flag overrides the config file, and that overrides the variable. `engine_env`: after `env_from`.
     """

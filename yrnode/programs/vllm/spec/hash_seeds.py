@@ -17,10 +17,10 @@ from dataclasses import dataclass
 
 from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
-from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.layout import list_distinct_servers
 from yrnode.config.peers import list_peers
 from yrnode.config.programs import read_wrapper
+from yrnode.config.stored_values import assign_hash_seeds
 from yrnode.model.blocks import HASH_SEED_VARIABLE, MAX_HASH_SEED, BlockKind
 from yrnode.model.derived import derive_once
 from yrnode.model.grouping import group_pairs
