@@ -1,12 +1,14 @@
 """Each API key has a prefix cache of its own in real ranks. A hit of the same key is the control for each miss."""
 
+import json
+import subprocess
 import time
 from functools import partial
 
 import pytest
 
 from tests.ascend.real_stages import running_stages
-from tests.support.ascend import RANK_ENV
+from tests.support.ascend import RANK_ENV, ROOT, build_env
 from tests.support.ascend_cluster import READY_S, build_group
 from tests.support.block_cluster import BLOCK_TOKENS, create_text
 from tests.support.relay import open_client
@@ -81,6 +83,15 @@ async def test_no_key_finds_the_prompt_of_another(lab):
                 clients = (relay[FIRST], relay[SECOND], direct[SECOND])
                 assert [await hits(rank, each, path, body) for each in clients] == [False, True, True], path
             assert node.pids() == pids
+
+
+def test_no_key_gets_the_image_of_another_by_its_uuid(lab, tmp_path):
+    env = build_env() | RANK_ENV | lab.quick_env | {"PYTHONPATH": str(ROOT)}
+    words = [lab.python, ROOT / "tests/ascend/media_ids.py", lab.get_model("dense"), tmp_path / "model"]
+    output = subprocess.check_output(words, cwd=tmp_path, env=env, text=True, timeout=scale(300))
+    control, separated = json.loads(output.splitlines()[-1])
+    assert list(control.values()) == [[True, True]] * 6
+    assert separated == {name: [False, True] for name in control}
 
 
 async def assert_that_a_stored_response_is_private(writer, readers):

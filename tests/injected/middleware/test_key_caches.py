@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -80,6 +81,59 @@ async def test_the_daemon_lets_a_running_rank_share_its_cache(app, tmp_path):
     assert [await app.find_salt("a", own) for own in (None, "x")] == [None, "x"]
     (tmp_path / switch.SHARED_CACHE_FILE).unlink()
     assert await app.find_salt("a")
+
+
+class Renderer:
+    """The shape of vLLM's renderer. tests/ascend/media_ids.py has the real one."""
+
+    def __init__(self, ec_transfer_config=None):
+        self.config = SimpleNamespace(ec_transfer_config=ec_transfer_config)
+        self._executor = ThreadPoolExecutor(1)
+
+    def _process_tokens(self, prompt):
+        return prompt["multi_modal_uuids"]["image"]
+
+    async def _process_tokens_async(self, prompt):
+        return prompt["multi_modal_uuids"]["image"]
+
+
+@pytest.fixture
+def create_renderer(monkeypatch):
+    monkeypatch.setattr(key_caches, "_register_tokens_route", lambda: None)
+    module = SimpleNamespace(BaseRenderer=type("BaseRenderer", (Renderer,), {}))
+    key_caches._patch_renderer(module)
+    return module.BaseRenderer
+
+
+async def find_media_ids(app, renderer, key, salt=None, headers=None):
+    """Return the IDs of a prompt's images, which are the same in the event loop and in a thread."""
+    prompt = {"multi_modal_uuids": {"image": ["1", None, "2"]}, "cache_salt": salt}
+
+    async def process():
+        ids = await renderer._process_tokens_async(prompt)
+        loop = asyncio.get_running_loop()
+        assert await loop.run_in_executor(renderer._executor, renderer._process_tokens, prompt) == ids
+        return ids
+
+    return await app.run(process, key, headers)
+
+
+@pytest.mark.parametrize("shares_cache", [False, True])
+async def test_equal_ids_of_media_stay_apart_between_keys(app, create_renderer, tmp_path, shares_cache):
+    if shares_cache:
+        (tmp_path / switch.SHARED_CACHE_FILE).touch()
+    renderer = create_renderer()
+    clients = [("a",), ("b",), ("a", OF_RELAY), ("a", None, {OWNER_HEADER: "x", SALT_HEADER: derive_salt("x", None)})]
+    found = [await find_media_ids(app, renderer, *client) for client in clients]
+    assert len({each for ids in found for each in ids}) == 2 * len(clients) + 1
+    assert {ids[1] for ids in found} == {None}
+    assert [await find_media_ids(app, renderer, *client) for client in clients] == found
+
+
+async def test_a_single_key_and_the_ranks_of_a_separate_encoder_keep_their_ids(app, create_renderer, monkeypatch):
+    assert await find_media_ids(app, create_renderer("ec_consumer"), "a", OF_RELAY) == ["1", None, "2"]
+    monkeypatch.setattr(key_gate, "has_several_keys", lambda: False)
+    assert await find_media_ids(app, create_renderer(), "a", "own salt") == ["1", None, "2"]
 
 
 async def test_a_server_that_cannot_be_hooked_starts_without_the_file(monkeypatch, tmp_path):

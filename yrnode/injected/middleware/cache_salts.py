@@ -31,6 +31,11 @@ def derive_salt(cache_id: str, client_salt: str | None) -> str:
     return _PREFIX + _hash(f"{cache_id}\0{client_salt or ''}")
 
 
+def derive_media_id(scope: str, client_id: str) -> str:
+    """Combine a salt or a cache ID with a client's ID of an image, an audio or a video."""
+    return _hash(f"yrnode media\0{scope}\0{client_id}")
+
+
 def is_derived(salt: object) -> bool:
     return isinstance(salt, str) and _DERIVED.fullmatch(salt) is not None
 
