@@ -17,6 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
+from yrnode.api.client_addresses import hide_client_addresses
 from yrnode.model.event import Event
 from yrnode.telemetry.events import EventLog
 
@@ -92,7 +93,7 @@ async def stream_events(
                         data = b": heartbeat\n\n"
                     if data:
                         sent_at = time.monotonic()
-                        await asyncio.wait_for(response.write(data), SEND_TIMEOUT_S)
+                        await asyncio.wait_for(response.write(hide_client_addresses(request, data)), SEND_TIMEOUT_S)
         except asyncio.TimeoutError:
             if request.transport is not None:
                 request.transport.abort()

@@ -13,6 +13,7 @@ from aiohttp import web
 from annotated_types import Ge, Le
 
 from yrnode.api import cache_stats, event_streams, request_limits, runbook, traffic, web_page
+from yrnode.api.client_addresses import hide_client_addresses
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
@@ -171,7 +172,10 @@ async def _require_read_request(request: web.Request, handler: Handler) -> web.S
         error = f"{ascii(host)[:80]} is not a name of this node; use its address or its host name"
         return create_error_response(error, 421)
     if request.method in READ_METHODS:
-        return await handler(request)
+        response = await handler(request)
+        if isinstance(response, web.Response) and isinstance(response.body, bytes):
+            response.body = hide_client_addresses(request, response.body)
+        return response
     error = "this port is read-only; to change anything, run the yrnode command on this node"
     address, port, *_ = (request.transport and request.transport.get_extra_info("peername")) or ("unknown", 0)
     request.app[REJECTION_LOG].record_rejection(request, f"{address}:{port} over TCP", error)
