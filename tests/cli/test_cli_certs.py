@@ -42,7 +42,7 @@ def test_a_ca_and_files_for_each_node(file: Path, capsys: pytest.CaptureFixture[
     modes = {str(p.relative_to(ca)): oct(p.stat().st_mode & 0o777) for p in sorted(ca.rglob("*")) if p.is_file()}
     own = {"ca.crt": "0o644", "node.crt": "0o644", "node.key": "0o600"}
     expected = {f"{n}/certs/{name}": mode for n in ("n0", "n1") for name, mode in own.items()}
-    assert modes == {"ca.crt": "0o644", "ca.key": "0o600", **expected}
+    assert modes == {".gitignore": "0o644", "ca.crt": "0o644", "ca.key": "0o600", **expected}
     assert ca.stat().st_mode & 0o777 == 0o700
     for purpose in ("sslserver", "sslclient"):
         for name, value in (("ip", "127.0.0.3"), ("ip", "127.0.0.1"), ("hostname", "localhost")):
@@ -95,7 +95,7 @@ def test_one_directory_serves_all_nodes_and_later_ones(file: Path, capsys: pytes
     assert main(["certs", "--shared", "--config", str(file)]) == 0
     ca = file.parent / "ca"
     shared = ca / "all/certs"
-    assert sorted(path.name for path in ca.iterdir()) == ["all", "ca.crt", "ca.key"]
+    assert sorted(path.name for path in ca.iterdir()) == [".gitignore", "all", "ca.crt", "ca.key"]
     assert sorted(path.name for path in shared.iterdir()) == ["ca.crt", "node.crt", "node.key"]
     out = capsys.readouterr().out
     assert out.startswith(f"{shared}: one certificate for n0, n1, valid until ")

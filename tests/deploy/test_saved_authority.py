@@ -16,6 +16,6 @@ def test_the_authority_survives_a_power_cut(tmp_path):
     with disk.record_syncs():
         certificates.save()
     issued = tmp_path / "scratch/ca"
-    assert disk.read_synced() == {name: (issued / name).read_bytes() for name in ("ca.key", "ca.crt")}
+    assert disk.read_synced() == {name: (issued / name).read_bytes() for name in ("ca.key", "ca.crt", ".gitignore")}
     modes = {(file.suffix, stat.S_IMODE(file.stat().st_mode)) for file in ca_dir.rglob("*.*")}
-    assert modes == {(".key", 0o600), (".crt", 0o644)}
+    assert modes == {(".key", 0o600), (".crt", 0o644), ("", 0o644)}

@@ -34,7 +34,7 @@ def test_modes_depend_neither_on_the_umask_nor_on_leftovers(tmp_path, umask):
     finally:
         os.umask(before)
     modes = {(file.suffix, stat.S_IMODE(file.stat().st_mode)) for file in tmp_path.rglob("*.*")}
-    assert modes == {(".key", 0o600), (".crt", 0o644)}
+    assert modes == {(".key", 0o600), (".crt", 0o644), ("", 0o644)}
 
 
 def run_openssl(directory, command):

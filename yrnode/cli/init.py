@@ -30,7 +30,7 @@ from yrnode.deploy.hosts.node_paths import select_host_paths
 from yrnode.deploy.init.draft import Draft, draft_file, name_nodes
 from yrnode.deploy.init.example_file import reject_misfits
 from yrnode.deploy.init.host_names import expand_hosts
-from yrnode.deploy.init.key_script import NO_KEY_LINE, add_key
+from yrnode.deploy.init.key_script import NO_KEY_LINE, add_key, keep_secrets_out_of_git
 from yrnode.deploy.init.kv_pool_blocks import take_pool_programs
 from yrnode.deploy.init.kv_pool_services import list_files
 from yrnode.deploy.init.pasted_variables import describe_missing_variables
@@ -139,6 +139,7 @@ def run(args: argparse.Namespace) -> int:
     if set(prefill) == set(active):
         _reject_shared_npus(*choices.lines)
     draft = _draft_on_hosts(args, nodes, choices, example)
+    keep_secrets_out_of_git(file)
     text, key_note = (f"{draft.text}{NO_KEY_LINE}", "") if args.no_api_key else add_key(draft.text, file)
     # A flag of vLLM may be a secret.
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:

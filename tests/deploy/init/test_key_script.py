@@ -13,8 +13,9 @@ from tests.support.commands import call_yrnode
 from yrnode.config.load import read_cluster_file
 from yrnode.deploy.first_request import format_first_request
 from yrnode.deploy.hosts.files import SECRET, read_named_files
-from yrnode.deploy.init.key_script import add_key
+from yrnode.deploy.init.key_script import add_key, keep_secrets_out_of_git
 from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.programs.etcd.certificate_authority import issue_certificates
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.spec.api_key import list_rank_keys
 
@@ -61,7 +62,27 @@ def test_the_key_is_only_in_a_private_file_that_deploy_copies(init):
 def test_no_key_is_generated(init, words, keys):
     file, _ = init(*words)
     assert list_keys(file.cluster) == [keys]
-    assert list(file.path.parent.iterdir()) == [file.path]
+    assert {path.name for path in file.path.parent.iterdir()} == {file.path.name, ".gitignore"}
+
+
+@pytest.mark.parametrize("own_patterns", [None, b"*.log", b"# \xd6\xd0\r\n*.log\r\n"])
+def test_git_takes_neither_the_key_nor_the_ca(tmp_path, own_patterns):
+    directory, file, ignore_file = tmp_path, tmp_path / "cluster.yaml", tmp_path / ".gitignore"
+    if own_patterns:
+        ignore_file.write_bytes(own_patterns)
+        (directory / "own.log").touch()
+    keep_secrets_out_of_git(file)
+    content = ignore_file.read_bytes()
+    keep_secrets_out_of_git(file)
+    assert ignore_file.read_bytes() == content
+    file.write_text(add_key(HEAD + GROUP, file)[0])
+    (directory / "ca").mkdir()
+    (directory / "ca/ca.key").touch()
+    # As `certs` and `deploy` do beside a file that `init` has not written.
+    issue_certificates(directory / "other/ca", {"all": ["10.0.0.1"]})
+    subprocess.run(["git", "init", "-q"], cwd=directory, check=True)
+    added = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=directory, text=True)
+    assert added.split() == [".gitignore", "cluster.yaml"]
 
 
 @pytest.mark.parametrize("sources", ["", "env_from: [/dev/null]\n", "env_from:\n  - /dev/null\n  - A: echo a\n"])

@@ -14,6 +14,7 @@ from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE, list_rank_keys
+from yrnode.util.git_ignore import IGNORE_FILE, ignore_in_git
 
 NO_KEY_LINE = "generate_api_key: false  # every host can use the model\n"
 _ENV_FROM = re.compile(r"(?m)^env_from:.*\n(?: .*\n)*|^(?=(?:env|etcd|datasystem|router|groups):)")
@@ -37,6 +38,15 @@ def add_key(text: str, file: Path) -> tuple[str, str]:
     sources = [*parse_yaml(text.encode(), str(file)).data.get("env_from", ()), f"./{script.name}"]
     text = _ENV_FROM.sub(lambda _: write_yaml({"env_from": sources}, {}), text, count=1)
     return text, f"clients need the API key in the {state} file {script}; deploy copies it, and prints a request"
+
+
+def keep_secrets_out_of_git(file: Path) -> None:
+    """Let git ignore the CA and the key's script beside the cluster file. Raises UsageError."""
+    try:
+        for pattern in ("/ca/", f"*{KEY_SCRIPT_SUFFIX}"):
+            ignore_in_git(file.parent, pattern)
+    except OSError as e:
+        raise UsageError(f"{file.parent / IGNORE_FILE} cannot be written: {e.strerror}") from None
 
 
 def _create_script(script: Path, key: str) -> bool:

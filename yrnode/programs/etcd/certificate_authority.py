@@ -9,6 +9,7 @@ from pathlib import Path
 from yrnode.config.certificates import read_verified_addresses
 from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.process.paths import make_passable, open_fd
+from yrnode.util.git_ignore import ignore_in_git
 from yrnode.util.synced_files import create_directory, replace_file
 
 CA_KEY = "ca.key"
@@ -32,6 +33,7 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
     ca_dir = ca_dir.absolute()
     create_directory(ca_dir, 0o700)
     ca_key = read_or_create_key(ca_dir / CA_KEY)
+    ignore_in_git(ca_dir, "*")
     authority = sign_authority(ca_key)
     _write_certificate(ca_dir / CA, authority)
     for name, addresses in directories.items():
