@@ -134,7 +134,8 @@ def test_a_revoked_key_among_a_thousand_stays_revoked(tmp_path):
         # Only the disk of the second node is left.
         first.kill_everything()
         shutil.rmtree(first.home / "etcd")
-        (first.home / "named-keys.json").unlink()
+        for path in first.home.glob("named-keys.*"):
+            path.unlink()
         first.start()
         check_keys()
 
@@ -157,13 +158,19 @@ def test_the_command_says_what_it_could_not_reach(tmp_path):
     with cluster(two_relays(**write_key(tmp_path, "file-key")), 2, ready=True) as nodes:
         first, second = nodes["n0"], nodes["n1"]
         wait_until_serving(second)
-        a, b, kept = (run_keys(first, "add", name)["key"] for name in ("a", "b", "团队"))
+        a, b, leaked, kept = (run_keys(first, "add", name)["key"] for name in ("a", "b", "leaked", "团队"))
         second.kill()
         assert list(run_keys(first, "revoke", "a", code=1)["unconfirmed"]) == ["n1"]
         assert (send(nodes, a, [0]), send(nodes, a, [1])) == ({401}, {200})
+        # The node without a daemon reaches its own relay, and the other one through etcd.
+        revoked = run_keys(second, "revoke", "leaked")
+        assert (revoked["confirmed"], revoked["in_etcd"], revoked["already_revoked"]) == (["n0", "n1"], True, False)
+        assert (send(nodes, leaked), send(nodes, kept)) == ({401}, {200})
+        assert (run_keys(second, "revoke", "a")["already_revoked"], send(nodes, a)) == (True, {401})
         second.start()
         wait_for_keys(nodes)
         assert (run_keys(first, "revoke", "a")["already_revoked"], send(nodes, a)) == (True, {401})
+        assert (send(nodes, leaked), send(nodes, kept)) == ({401}, {200})
 
         run_command(first, "stop", "etcd")
         second.wait("the outage", lambda: request(second, "list-keys")["warnings"])

@@ -21,9 +21,9 @@ from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest, name_revision
+from yrnode.node.key_files import KeyFiles
 from yrnode.node.operator.api_keys import evaluate_scripts, inherit_key_digests, keep_closed, list_key_warnings
 from yrnode.node.operator.apply import reject_closed_entry, reject_fixed_changes, reject_redacted_secrets
-from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.revisions.security import lacks_default_certificates
@@ -118,7 +118,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
 def _compare_api_keys(renderer: Renderer, new: LoadedRevision, current: LoadedRevision, file: str) -> list[str]:
     """Return the plan's lines about API keys. Raises UsageError if the file would open a cluster with named keys."""
     new = evaluate_scripts(renderer, new, current)
-    keys = PersistedState(renderer.state_dir).load_named_keys()
+    keys = KeyFiles(renderer.state_dir).load()
     # Each node would generate another key.
     if keys and keep_closed(new, current, keys, file, is_rollback=False) is not new:
         advice = "keep the key now, and remove it with yrnode apply while the cluster runs"

@@ -8,14 +8,19 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from yrnode.cli.client import DaemonClient, locate_daemon
+from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.control import APPLY_TIMEOUT_S, require_confirmation
 from yrnode.cli.table import format_table, print_result, print_warnings
 from yrnode.model.errors import UsageError
 from yrnode.model.text import sanitize_text, shorten_names
 
 if TYPE_CHECKING:
+    from yrnode.cli.running_config import RunningConfig
     from yrnode.interface.keys import AddedKeyJson, KeyChangeJson, KeyListJson, RevokedKeyJson
+
+START_TIMEOUT_S = 15.0
+"""How long `revoke` waits for a daemon that starts or stops."""
+RETRY_S = 0.2
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Return 1 if a revoked key may still work. An added key is valid even if a relay has not confirmed it."""
     _validate_arguments(args)
-    client = DaemonClient(locate_daemon(args, warn=False), APPLY_TIMEOUT_S)
+    client = DaemonClient(locate_daemon(args, must_run=args.what != "revoke", warn=False), APPLY_TIMEOUT_S)
     return {"add": _add_key, "revoke": _revoke_key, "list": _list_keys}[args.what](args, client)
 
 
@@ -77,8 +82,9 @@ def _add_key(args: argparse.Namespace, client: DaemonClient) -> int:
 
 
 def _revoke_key(args: argparse.Namespace, client: DaemonClient) -> int:
-    revoked: RevokedKeyJson = client.post("/control/revoke-key", {"name": args.key_name})
-    done = f"{revoked['name']} was revoked before" if revoked["already_revoked"] else f"revoked {revoked['name']}"
+    revoked = _request_revocation(args, client)
+    name = revoked["name"] or "this key"
+    done = f"{name} was revoked before" if revoked["already_revoked"] else f"revoked {name}"
     print_result(args, revoked, [sanitize_text(done + _format_confirmed(revoked))])
     sys.stdout.flush()
     print_warnings(_list_gaps(revoked, "accepts the key"))
@@ -86,7 +92,35 @@ def _revoke_key(args: argparse.Namespace, client: DaemonClient) -> int:
         _print_notes(
             f"To revoke it there now, run this command on {shorten_names(list(revoked['unconfirmed']))} too."
         )
-    return int(bool(revoked["unconfirmed"]) or not revoked["in_etcd"])
+    if revoked["unconfirmed"]:
+        return 1
+    # A single node relies on its files alone.
+    return 0 if revoked["in_etcd"] or _find_running_config(args).cluster.has_one_node else 1
+
+
+def _find_running_config(args: argparse.Namespace) -> RunningConfig:
+    # Imported here, because that takes longer than the usual command.
+    from yrnode.cli.running_config import find_running_config
+
+    return find_running_config(args)
+
+
+def _request_revocation(args: argparse.Namespace, client: DaemonClient) -> RevokedKeyJson:
+    """Let the daemon revoke the key, or do that in this process while the daemon is down."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while True:
+        try:
+            answer: RevokedKeyJson = client.post("/control/revoke-key", {"name": args.key_name})
+        except DaemonUnreachable:
+            from yrnode.cli.local_revocation import revoke_locally
+
+            if time.monotonic() >= deadline:
+                raise
+            if revoked := revoke_locally(_find_running_config(args), args.key_name):
+                return revoked
+            time.sleep(RETRY_S)
+        else:
+            return answer
 
 
 def _list_keys(args: argparse.Namespace, client: DaemonClient) -> int:

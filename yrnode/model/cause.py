@@ -111,6 +111,7 @@ class Reason(OpenEnum):
     NO_COORDINATOR = "no-coordinator"  # a worker cannot start, because too few coordinators accept connections
     WRONG_DATASYSTEM = "wrong-datasystem"  # the installed release does not fit yrnode's flags, or the other nodes
     ETCD_MEMBERS_REJECTED = "etcd-members-rejected"  # they refuse the connections between them
+    UNREADABLE_KEYS = "unreadable-keys"  # a file of the named keys is damaged, and is not repaired yet
 
 
 COUNTED_REASONS = frozenset(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import unicodedata
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from yrnode.model.errors import UsageError
@@ -21,7 +21,10 @@ _PUNCTUATION = "._@-"
 
 @dataclass(frozen=True)
 class NamedKey:
-    """The record of one key. `models`: the model names to which it is limited, if any."""
+    """The record of one key. `models`: the model names to which it is limited, if any.
+
+    An old revocation may have lost its name.
+    """
 
     name: Name
     models: tuple[Name, ...] = ()
@@ -56,12 +59,27 @@ class NamedKeys:
     def find(self, name: str) -> dict[str, NamedKey]:
         """Return the keys with this name in any case, also the revoked ones."""
         wanted = name.casefold()
-        return {key_hash: key for key_hash, key in self.by_hash.items() if key.name.casefold() == wanted}
+        return {key_hash: key for key_hash, key in self.by_hash.items() if name and key.name.casefold() == wanted}
 
     def merge(self, others: Mapping[str, NamedKey]) -> NamedKeys:
         """Return the keys of both. It is the same object if the others add nothing."""
         news = select_news(others, self.by_hash)
         return NamedKeys({**self.by_hash, **news}) if news else self
+
+    def select_accepted(self, stored: Mapping[str, NamedKey], is_trusted: bool) -> Mapping[str, NamedKey]:
+        """Select the records of etcd that count. An untrusted etcd can only revoke a key, which grants nothing."""
+        if is_trusted:
+            return stored
+        return {
+            key_hash: replace(key, revoked_by=record.revoked_by, revoked_at=record.revoked_at)
+            for key_hash, key in self.valid.items()
+            if (record := stored.get(key_hash)) and record.is_revoked
+        }
+
+
+def mark_revoked(keys: Mapping[str, NamedKey], user: str, now: float) -> dict[str, NamedKey]:
+    """Return the revocations for those of the keys that are valid."""
+    return {each: replace(key, revoked_by=user, revoked_at=now) for each, key in keys.items() if not key.is_revoked}
 
 
 def select_news(keys: Mapping[str, NamedKey], known: Mapping[str, NamedKey]) -> dict[str, NamedKey]:

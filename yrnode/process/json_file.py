@@ -26,23 +26,27 @@ def write_json(path: Path, value: Any) -> None:
 
     Only yrnode's own user can read it: records contain tokens.
     """
-    # json.dump is much slower. Paths may contain bytes that are not UTF-8.
-    content = json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"
+    content = encode_json(value)
     if len(content) > MAX_FILE_BYTES:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(path))
     replace_file(path, content)
 
 
-def read_json(path: Path) -> dict[str, Any] | None:
+def encode_json(value: Any) -> bytes:
+    # json.dump is much slower. Paths may contain bytes that are not UTF-8.
+    return json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"
+
+
+def read_json(path: Path, *, is_limited: bool = True) -> dict[str, Any] | None:
     """Return the object in a file, or None if there is no file. Raises UnreadableFile for everything else."""
     try:
         with open(path, "rb") as f:
-            content = f.read(MAX_FILE_BYTES + 1)
+            content = f.read(MAX_FILE_BYTES + 1 if is_limited else -1)
     except FileNotFoundError:
         return None
     except OSError as e:
         raise UnreadableFile(f"{path}: {e.strerror}") from None
-    if len(content) > MAX_FILE_BYTES:
+    if is_limited and len(content) > MAX_FILE_BYTES:
         raise UnreadableFile(f"{path}: larger than {MAX_FILE_BYTES // 1024**2} MiB")
     if not content:
         raise UnreadableFile(f"{path}: the file is empty")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+import time
+from collections.abc import Collection, Mapping
 
 from yrnode.injected.middleware.cache_salts import derive_cache_id
 from yrnode.relay.protocol.client_key import ClientKey, hash_key
@@ -26,6 +27,16 @@ class ReceivedKeys:
             self._by_hash = update["by_hash"]
             self._sent_at = update["sent_at"]
             self.are_received.set()
+
+    def revoke(self, hashes: Collection[str]) -> NamedKeysUpdate | None:
+        """Remove these keys, and return the update that does so. Return None if no keys have been received."""
+        if not self.are_received.is_set():
+            return None
+        kept = {key_hash: entry for key_hash, entry in self._by_hash.items() if key_hash not in hashes}
+        # No daemon has this digest, so the next one sends its keys.
+        update = NamedKeysUpdate(by_hash=kept, digest="", sent_at=time.monotonic())
+        self.update(update)
+        return update
 
     def identify(self, key: str) -> ClientKey | None:
         """Return the client with this key, or None if the key is unknown or revoked."""

@@ -31,7 +31,7 @@ class SavedMessages:
 
     def __init__(self) -> None:
         self.keys = SavedMessage(MAX_MESSAGE_BYTES)
-        """The last state that had the named keys."""
+        """The last update of the named keys."""
         self.state = SavedMessage(MAX_MESSAGE_BYTES)
         """The last state that had all else."""
         self.report = SavedMessage(MAX_REPORT_BYTES)

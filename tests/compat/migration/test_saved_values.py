@@ -18,6 +18,7 @@ from yrnode.model.group import GroupRecord
 from yrnode.model.named_key import NamedKey
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.node import persisted_state
+from yrnode.node.key_files import KeyFiles, SavedNamedKeys
 from yrnode.node.reporting.good_starts import GoodStartsByName
 from yrnode.node.reporting.start_tracker import StartsByRank
 from yrnode.node.revisions.files import SavedRevisions
@@ -35,7 +36,7 @@ FILE_TYPES = {
     "etcd-member.json": SavedMembership,
     "good-starts.json": GoodStartsByName,
     "groups": persisted_state._SavedGroup,
-    "named-keys.json": persisted_state._SavedKeys,
+    "named-keys.json": SavedNamedKeys,
     "operator-requests.json": persisted_state._SavedRequests,
     "rank-starts.json": StartsByRank,
     "remedies.json": Escalation,
@@ -118,7 +119,7 @@ def test_the_keys_and_the_guarded_entry_of_0_7_0_stay(tmp_path):
     assert (current.revision.number, current.revision.reading, current.error) == (2, "0.7.0", "")
     assert current.engine_env["VLLM_API_KEY"] == current.revision.generated_key
     assert not current.cluster.router.is_open
-    named = persisted_state.PersistedState(tmp_path / "state").load_named_keys()
+    named = KeyFiles(tmp_path / "state").load()
     assert {key.name: key.is_revoked for key in named.by_hash.values()} == {"team": False, "former": True}
     assert decode_cache_keys(json.loads((DATA / VERSION_0_7_0 / "etcd.json").read_text())["cache-keys"].encode())
 

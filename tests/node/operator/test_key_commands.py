@@ -15,8 +15,8 @@ from tests.support.request_records import create_report
 from yrnode.model.errors import UsageError
 from yrnode.model.identity import Requester
 from yrnode.model.named_key import MAX_VALID_KEYS, NamedKey, NamedKeys, normalize_name, validate_name
+from yrnode.node.key_files import NAMED_KEYS_FILE, KeyFiles
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, RevokeKeyRequest
-from yrnode.node.persisted_state import NAMED_KEYS_FILE, PersistedState
 from yrnode.node.routing.relay_link import RelayLink
 
 ROOT = Requester("root", "root")
@@ -35,18 +35,25 @@ def test_a_revocation_wins_in_every_order():
         assert keys.merge(order[0]) is keys
 
 
+def test_an_untrusted_etcd_can_only_revoke_a_known_key():
+    known = NamedKeys({"kept": VALID, "leaked": VALID, "dead": REVOKED})
+    stored = {"new": VALID, "unknown": REVOKED, "dead": VALID, "kept": VALID, "leaked": replace(REVOKED, name="x")}
+    assert known.select_accepted(stored, is_trusted=False) == {"leaked": REVOKED}
+    assert known.select_accepted(stored, is_trusted=True) == stored
+
+
 def test_the_stored_format_opens(tmp_path):
     (tmp_path / NAMED_KEYS_FILE).write_bytes(
         '\ufeff{"by_hash": {"a": {"name": "团队", "models": ["m"], "added_by": "u", "added_at": 1.0, '
         '"revoked_by": "", "revoked_at": null}, "b": {"name": "x", "revoked_at": 2.0, '
         '"of_a_later_release": 1}}}\r\n'.encode()
     )
-    keys = PersistedState(tmp_path).load_named_keys()
+    keys = KeyFiles(tmp_path).load()
     assert keys.by_hash == {"a": NamedKey("团队", ("m",), "u", 1.0), "b": NamedKey("x", revoked_at=2.0)}
     assert keys.digest
-    PersistedState(tmp_path).write_named_keys(keys)
-    assert list(json.loads((tmp_path / NAMED_KEYS_FILE).read_text())) == ["by_hash"]
-    assert PersistedState(tmp_path).load_named_keys() == keys
+    KeyFiles(tmp_path).write(keys)
+    assert list(json.loads((tmp_path / NAMED_KEYS_FILE).read_text())) == ["by_hash", "revoked"]
+    assert KeyFiles(tmp_path).load() == keys
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from tests.support.cluster_file import REMOVED
 from yrnode.model.errors import UsageError
 from yrnode.model.named_key import NamedKey, NamedKeys
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING
-from yrnode.node.persisted_state import PersistedState
+from yrnode.node.key_files import KeyFiles
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
-from yrnode.relay.protocol.client_key import name_file_key
+from yrnode.relay.protocol.client_key import hash_key, name_file_key
 
 A, B, C = map(name_file_key, ("key-a", "key-b", "key-c"))
 VALID = NamedKeys({"0" * 64: NamedKey("team")})
@@ -67,6 +67,17 @@ def test_a_plan_names_the_keys_of_scripts(tmp_path):
     assert select_key_lines(node.compare({}, sync=sync)) == [f"adds the API key {C}", removed]
 
 
+@pytest.mark.parametrize("revoked_at", [None, 1.0])
+def test_neither_a_rollback_nor_a_file_gives_the_ranks_a_named_key(tmp_path, revoked_at):
+    keys = NamedKeys({hash_key("key-a"): NamedKey("team", revoked_at=revoked_at)})
+    node = StoredNode(tmp_path, store(with_keys("ab")), store(with_keys("b"), 2))
+    with pytest.raises(UsageError, match="gives ranks a named key"):
+        compare(node, keys, number=1)
+    with pytest.raises(UsageError, match="gives ranks a named key"):
+        compare(node, keys, with_keys("ac"))
+    assert compare(node, keys, with_keys("c"))["changes"]
+
+
 @pytest.mark.parametrize(("keys", "is_generated"), [(None, False), (VALID, True), (REVOKED, True)])
 def test_a_rollback_to_a_revision_without_a_key_does_not_open_a_cluster_with_named_keys(tmp_path, keys, is_generated):
     node = StoredNode(tmp_path, store({"env_from": REMOVED}), store({}, 2), script=KEY)
@@ -108,7 +119,7 @@ def test_a_local_apply_keeps_the_key_of_a_cluster_with_named_keys(tmp_path):
     node = StoredNode(tmp_path, store({}), script="export VLLM_API_KEY=key-a\n")
     node.file.write_text(store({"env_from": REMOVED}).text)
     assert f"removes the API key {A}" in node.call("apply", "--local", "--dry-run").stdout
-    PersistedState(tmp_path / "state").write_named_keys(VALID)
+    KeyFiles(tmp_path / "state").write(VALID)
     assert "has named keys" in node.call("apply", "--local", "--dry-run").stderr
 
 

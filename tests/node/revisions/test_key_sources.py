@@ -17,8 +17,8 @@ from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected
 from yrnode.model.incident import NodeHealth
 from yrnode.model.revision import RevisionReport, join_ids
+from yrnode.node.key_files import NAMED_KEYS_FILE
 from yrnode.node.operator import apply
-from yrnode.node.persisted_state import NAMED_KEYS_FILE
 from yrnode.node.revisions import key_watch
 from yrnode.node.revisions.files import SavedRevisions
 from yrnode.node.revisions.generated_key import generate_first_key

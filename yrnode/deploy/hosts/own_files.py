@@ -25,6 +25,7 @@ _STATE_FILES = (
     *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
     *("downtimes.json", "events.seq", "good-starts.json", "named-keys.json", "start-times.json", "yrnode.lock"),
+    "named-keys.copy",
     CACHE_KEYS_FILE,
     GENERATED_KEY_FILE,
     saved_keys.FILE,
@@ -69,7 +70,7 @@ INSTALLATION = (
 def list_run_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     """Return the patterns for the records and sockets of running components in the node's `run_dir`."""
     pattern = rf"({_match_components(cluster)})(\.json|\.sock)?|etcd\.json|yrnode\.sock|leftover-memory\.json"
-    return [OwnEntries(get_node_directories(cluster, node).run_dir, pattern)]
+    return [OwnEntries(get_node_directories(cluster, node).run_dir, rf"{pattern}|named-keys\.copy")]
 
 
 def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:

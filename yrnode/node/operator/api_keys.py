@@ -23,6 +23,7 @@ from yrnode.programs.key_sources import collect_usable_keys, declines_key, has_s
 from yrnode.programs.saved_keys import digest_keys
 from yrnode.programs.specs import collect_client_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
+from yrnode.relay.protocol.client_key import hash_key
 
 
 def explain_open_router(cluster: Cluster) -> str:
@@ -111,6 +112,10 @@ def list_open_groups(loaded: LoadedRevision) -> list[str]:
     return [name for name in list_answering_groups(loaded.cluster) if not keys[name]]
 
 
+def hash_client_keys(loaded: LoadedRevision) -> set[str]:
+    return {hash_key(key) for keys in collect_client_keys(loaded.cluster, loaded.engine_env).values() for key in keys}
+
+
 def keep_closed(
     new: LoadedRevision, current: LoadedRevision, keys: NamedKeys, file: str, *, is_rollback: bool
 ) -> LoadedRevision:
@@ -118,6 +123,8 @@ def keep_closed(
 
     Only an edit of the file can open such a cluster, and the whole endpoint only while no key is valid.
     """
+    if keys.by_hash.keys() & (hash_client_keys(new) - hash_client_keys(current)):
+        raise UsageError(f"{file}: it gives ranks a named key, which no revocation would then end; use another key")
     router = new.cluster.router
     if router is None:
         return new

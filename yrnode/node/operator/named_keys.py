@@ -6,14 +6,16 @@ import asyncio
 import random
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
+from yrnode.config.cluster import Cluster
 from yrnode.config.routed_groups import list_answering_groups
 from yrnode.config.served_models import list_request_names
 from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import ClusterState
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.identity import Requester
@@ -22,6 +24,8 @@ from yrnode.model.named_key import (
     MAX_NAME_LENGTH,
     MAX_VALID_KEYS,
     NamedKey,
+    NamedKeys,
+    mark_revoked,
     normalize_name,
     select_news,
     validate_name,
@@ -30,7 +34,7 @@ from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import GENERATED_KEY_SETTING
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.node.key_sync import KeySync
-from yrnode.node.operator.api_keys import explain_open_router, list_open_groups
+from yrnode.node.operator.api_keys import explain_open_router, hash_client_keys, list_open_groups
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.revisions.file_keys import collect_file_keys
 from yrnode.node.revisions.revision_sync import RevisionSync
@@ -107,24 +111,30 @@ class KeyCommands:
 
     async def revoke_key(self, request: RevokeKeyRequest, requester: Requester) -> RevokedKeyJson:
         """Revoke all keys with the name. That works without etcd too, at first for this node's relay."""
-        name = normalize_name(request.name)
-        found = self._find_keys(name)
-        valid = {key_hash: key for key_hash, key in found.items() if not key.is_revoked}
-        name = next(iter((valid or found).values())).name
-        if valid:
-            user, now = self._name_user(requester), time.time()
-            self.sync.merge({each: replace(key, revoked_by=user, revoked_at=now) for each, key in valid.items()})
+        self.sync.follow_cluster()
+        has_etcd = self.sync.node_state.cluster_synced
+        found = find_keys(self.sync.known, normalize_name(request.name), has_etcd=has_etcd)
+        revoked = mark_revoked(found, self._name_user(requester), time.time())
+        name = next(iter((revoked or found).values())).name
+        if revoked:
+            self.sync.merge(revoked)
             self._emit(EventType.OPERATOR_REVOKE_KEY, name, requester)
-        return {**await self._confirm_change(name, list(found)), "already_revoked": not valid}
+        change = await self._confirm_change(name, list(found))
+        if not found.keys().isdisjoint(await asyncio.to_thread(self._hash_rank_keys)):
+            problem = "it is also an API key of ranks; replace it there, and run: yrnode apply --rollout"
+            change["unconfirmed"] = dict.fromkeys(change["confirmed"], problem) | change["unconfirmed"]
+            change["confirmed"] = []
+        return {**change, "already_revoked": not revoked}
 
     async def list_keys(self, request: ListKeysRequest) -> KeyListJson:
         known = self.sync.known
         current = self.revisions.library.current
-        keys = (known.by_hash if request.with_revoked else known.valid).values()
+        keys = [key for key in (known.by_hash if request.with_revoked else known.valid).values() if key.name]
         file_keys = await asyncio.to_thread(collect_file_keys, current.cluster, current.engine_env)
         warnings = await asyncio.to_thread(list, self._describe_open_groups()) if known.by_hash else []
         if known.by_hash and not (known.valid or file_keys or warnings):
             warnings.append("all keys are revoked, so every request gets status 401")
+        warnings += (f"{path} is unreadable, so keys may be missing" for path in self.sync.files.damaged)
         if not self.sync.node_state.cluster_synced:
             warnings.append("etcd is unreachable, so this node may lack the latest changes")
         return {
@@ -188,23 +198,6 @@ class KeyCommands:
         effects = [f"{change['key']}: {change['effect']}" for change in compared["changes"]]
         return [*effects, *(line for line in compared["warnings"] if line.startswith(WARNING_MARK))]
 
-    def _find_keys(self, name: str) -> dict[str, NamedKey]:
-        """Find the keys with this name, or the one that this text is."""
-        self.sync.follow_cluster()
-        known = self.sync.known
-        if key := known.by_hash.get(hash_key(name)):
-            return {hash_key(name): key}
-        if found := known.find(name):
-            return found
-        if NAMED_KEY_PREFIX in name:
-            raise UsageError("keys revoke: this node does not know that key; see: yrnode keys list")
-        if name.startswith(FILE_KEY_PREFIX):
-            raise UsageError("keys revoke: this key is in the cluster file; remove it there, and run yrnode apply")
-        if not self.sync.node_state.cluster_synced:
-            problem = f"this node has no key {name[:MAX_NAME_LENGTH]!r}, and etcd is unreachable"
-            raise RequestRejected(f"keys revoke: {problem}; nothing was changed")
-        raise UsageError(f"keys revoke: there is no key {name[:MAX_NAME_LENGTH]!r}; see: yrnode keys list")
-
     # the change
 
     async def _store_key(self, key_hash: str, key: NamedKey) -> None:
@@ -264,13 +257,11 @@ class KeyCommands:
             await asyncio.wait_for(asyncio.shield(self.sync.save()), CONFIRM_TIMEOUT_S)
         except (OSError, asyncio.TimeoutError) as e:
             problem = getattr(e, "strerror", None) or "the disk does not respond"
-            return [f"the change is not saved in the state_dir of {self.sync.node_state.node_name}: {problem}"]
+            return [describe_save_error(self.sync.node_state.node_name, problem)]
         return []
 
     def _list_relay_nodes(self) -> list[str]:
-        router = self.revisions.library.get_running_cluster().router
-        fenced = self.sync.node_state.cluster.fences
-        return [node for node in router.all_nodes if node not in fenced] if router and router.relay else []
+        return list_relay_nodes(self.revisions.library.get_running_cluster(), self.sync.node_state.cluster.fences)
 
     def _find_unconfirmed(self, digests: set[str]) -> dict[str, str]:
         """Return by node why its relay is not known to have the keys of one of these digests."""
@@ -282,12 +273,18 @@ class KeyCommands:
 
     def _explain_relay(self, node: str) -> str:
         state = self.sync.node_state
-        found = state.cluster.nodes.get(node)
-        if node != state.node_name and not state.cluster_synced:
-            return "the daemon cannot be reached without etcd"
-        if found is None and node != state.node_name:
-            return "the daemon is absent; a relay that still runs keeps its keys until the daemon is back"
+        if node != state.node_name:
+            return explain_other_relay(node, state.cluster if state.cluster_synced else None)
+        if self.sync.has_unsaved_revocation:
+            return explain_unsaved(node)
         return f"the relay has not reported these keys; see: yrnode status --node {node}"
+
+    def _hash_rank_keys(self) -> set[str]:
+        """Return the hashes of the keys that ranks have, or get with their rollout. The call blocks."""
+        library = self.revisions.library
+        assigned = set(self.sync.node_state.revisions.assigned.values())
+        in_use = (library.current, *(loaded for each, loaded in library.loaded.items() if each in assigned))
+        return {key_hash for loaded in in_use for key_hash in hash_client_keys(loaded)}
 
     def _list_closing_groups(self) -> list[str]:
         """List the groups that are open only until their rollout. The call blocks."""
@@ -316,6 +313,45 @@ class KeyCommands:
         if stay_open := list_open_groups(current):
             advice = "run: yrnode apply --rollout" if self._has_no_key() else "set an API key in the cluster file"
             yield f"any request is served, also with a revoked key, by {_name_groups(stay_open)}; {advice}"
+
+
+def find_keys(known: NamedKeys, name: str, *, has_etcd: bool) -> dict[str, NamedKey]:
+    """Find the keys to revoke: those with this name, or the one that this text is."""
+    if key := known.by_hash.get(hash_key(name)):
+        return {hash_key(name): key}
+    if found := known.find(name):
+        return found
+    if NAMED_KEY_PREFIX in name:
+        raise UsageError("keys revoke: this node does not know that key; see: yrnode keys list")
+    if name.startswith(FILE_KEY_PREFIX):
+        raise UsageError("keys revoke: this key is in the cluster file; remove it there, and run yrnode apply")
+    if not has_etcd:
+        problem = f"this node has no key {name[:MAX_NAME_LENGTH]!r}, and etcd is unreachable"
+        raise RequestRejected(f"keys revoke: {problem}; nothing was changed")
+    raise UsageError(f"keys revoke: there is no key {name[:MAX_NAME_LENGTH]!r}; see: yrnode keys list")
+
+
+def list_relay_nodes(cluster: Cluster, fenced: Collection[str]) -> list[str]:
+    """List the nodes whose relays must confirm a change."""
+    router = cluster.router
+    return [node for node in router.all_nodes if node not in fenced] if router and router.relay else []
+
+
+def explain_other_relay(node: str, stored: ClusterState | None) -> str:
+    """Return why the relay of another node has not confirmed. `stored` is None without etcd."""
+    if stored is None:
+        return "the daemon cannot be reached without etcd"
+    if node not in stored.nodes:
+        return "the daemon is absent; a relay that still runs keeps its keys until you run yrnode keys revoke there"
+    return f"the relay has not reported these keys, or they are not saved there; see: yrnode status --node {node}"
+
+
+def explain_unsaved(node: str) -> str:
+    return f"a revocation is not saved, so a reboot may undo it; repair the state_dir of {node}, and revoke again"
+
+
+def describe_save_error(node: str, problem: str) -> str:
+    return f"the change is not saved in the state_dir of {node}: {problem}"
 
 
 def _name_groups(names: Sequence[str]) -> str:

@@ -13,7 +13,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import is_loopback, list_etcd_nodes
 from yrnode.config.paths import GENERATED_KEY_FILE
 from yrnode.model.errors import UsageError
-from yrnode.node.persisted_state import NAMED_KEYS_FILE
+from yrnode.node.key_files import NAMED_KEYS_FILE
 from yrnode.node.revisions.security import had_first_format
 from yrnode.node.revisions.startup import LocalConfig
 from yrnode.process.paths import read_text
