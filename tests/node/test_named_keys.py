@@ -12,6 +12,7 @@ import pytest
 from tests.interface.described_json import list_violations
 from tests.interface.real_answers import SocketConnection
 from tests.relay.test_guarded_node import COMPLETION, post, wait_until_serving, write_key
+from tests.relay.test_restarts import have_ended, list_relay_processes
 from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.etcd import ETCDCTL
@@ -21,7 +22,9 @@ from tests.support.node import read_existing
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.routed_node import connect_stages, running, split, two_replicas
 from tests.support.steady_client import SteadyClient
+from tests.support.waiting import wait_until
 from tests.upgrade.upgraded_node import list_pending, start_old_cluster
+from yrnode.node.key_files import COPY_FILE, NAMED_KEYS_FILE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -188,6 +191,65 @@ def test_the_command_says_what_it_could_not_reach(tmp_path):
         assert (send(nodes, b, [1]), send(nodes, kept, [1])) == ({401}, {200})
         run_command(first, "start", "etcd")
         nodes.wait("the revocation", lambda: send(nodes, b) == {401})
+
+
+def test_a_single_node_keeps_its_revocations_through_faults_of_its_files(tmp_path):
+    with running(two_replicas(kind="relay", relay={"processes": 2}).changed(write_key(tmp_path, "file-key"))) as node:
+        wait_until_serving(node)
+        keys = [run_keys(node, "add", name)["key"] for name in ("unsaved", "daemon-down", "stopped", "kept")]
+        file, copy = (node.home / name for name in (NAMED_KEYS_FILE, COPY_FILE))
+        backup, url = file.read_bytes(), node.router
+
+        def wait_for(*statuses):
+            def has_keys():
+                with contextlib.suppress(OSError):
+                    is_confirmed = not request(node, "list-keys")["unconfirmed"]
+                    return is_confirmed and tuple(post(url, *COMPLETION, key) for key in keys) == statuses
+
+            node.wait(f"the statuses {statuses}", has_keys)
+
+        def list_reasons():
+            return [problem["kind"] for problem in node.status()["problems"]]
+
+        # A directory in the place of the new file lets each save fail, also for root.
+        blocker = file.with_name(f".{file.name}.new")
+        blocker.mkdir()
+        assert "not saved" in run_keys(node, "revoke", "unsaved", code=1)["unconfirmed"]["n0"]
+        node.kill()
+        node.start()
+        wait_until_serving(node)
+        assert [post(url, *COMPLETION, key) for key in keys] == [401, 200, 200, 200]
+        blocker.rmdir()
+        assert run_keys(node, "revoke", "unsaved")["confirmed"] == ["n0"]
+
+        _, *relay_processes = list_relay_processes(node)
+        node.kill()
+        assert run_keys(node, "revoke", "daemon-down")["confirmed"] == ["n0"]
+        for process in relay_processes:
+            process.kill()
+        wait_until(lambda: have_ended(relay_processes))
+        assert [post(url, *COMPLETION, key) for key in keys] == [401, 401, 200, 200]
+
+        node.kill_everything()
+        assert not run_keys(node, "revoke", "stopped")["in_etcd"]
+        file.write_bytes(b"")
+        (node.dir / node.name / "run" / COPY_FILE).unlink()
+        node.start()
+        wait_until_serving(node)
+        wait_for(401, 401, 401, 200)
+        assert file.read_bytes() == copy.read_bytes()
+        assert "unreadable-keys" not in list_reasons()
+
+        node.kill()
+        for path in (file, copy, node.dir / node.name / "run" / COPY_FILE):
+            path.write_bytes(b"{")
+        node.start()
+        wait_for(401, 401, 401, 401)
+        assert "unreadable-keys" in list_reasons()
+        # The backup is older than the revocations, which only etcd still has.
+        file.write_bytes(backup)
+        wait_for(401, 401, 401, 200)
+        node.wait("the end of the problem", lambda: "unreadable-keys" not in list_reasons())
 
 
 @pytest.mark.parametrize(
