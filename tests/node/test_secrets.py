@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import gzip
 import http.client
+import json
 import subprocess
 import time
 
 import pytest
 
+from tests.node.test_own_key import request
 from tests.support.cluster_file import node_file
 from tests.support.etcd import ETCDCTL, free_port
 from tests.support.keys import etcd_url
-from tests.support.node import RunningNode, read_existing, yrnode
+from tests.support.node import RunningNode, manage, read_existing, yrnode
+from tests.support.revisions import read_command_line, run_command
+from tests.support.routed_node import Node, routed_file
 from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
@@ -35,6 +40,41 @@ def test_secrets_are_redacted_everywhere() -> None:
     assert "POST /control/stop by 127.0.0.1:" in texts["/events?since=0"]
     assert "yrnode pause serve --yes --reason" in texts["/events?since=0"]
     assert "***" in texts["render"]
+
+
+@pytest.mark.parametrize("is_generated", [False, True])
+def test_no_kind_of_api_key_is_shown_or_readable_by_others(tmp_path, is_generated):
+    kinds = ("daemon", "script", "file", "config", "pending")
+    keys = {} if is_generated else {kind: f"planted-{kind}-4be1" for kind in kinds}
+    groups = {"daemon": {}}
+    script = f"export A={keys.get('script')} B=$(cat {tmp_path}/key)"
+    if keys:
+        for name, text in (("env.sh", script), ("key", keys["file"]), ("vllm.yaml", f"api-key: {keys['config']}")):
+            (tmp_path / name).write_text(text)
+        groups |= {kind: {"env": {"VLLM_API_KEY": f"${{{name}}}"}} for kind, name in (("script", "A"), ("file", "B"))}
+        groups["config"] = {"args": {"config": str(tmp_path / "vllm.yaml")}}
+    groups = {name: {"model": name, "args": {}} | group for name, group in groups.items()}
+    file = routed_file(groups, {"kind": "relay", "groups": list(groups)})
+    with manage(Node(file.changed({"env_from": [tmp_path / "env.sh"]} if keys else {}), "n0"), start=False) as node:
+        node.start({"VLLM_API_KEY": keys["daemon"]} if keys else {})
+        node.wait_members(**dict.fromkeys(groups, "in"))
+        keys["named"] = json.loads(node.cli("keys", "add", "team", "--yes", "-o", "json").stdout)["key"]
+        if is_generated:
+            run_command(node, "rollout")
+            keys["generated"] = (node.dir / "n0/state/generated-api-key").read_text().strip()
+        else:
+            (tmp_path / "key").write_text(keys["pending"])
+            run_command(node, "apply")
+        for kind, key in keys.items():
+            model = kind if kind in groups else "file" if kind == "pending" else "daemon"
+            node.wait(f"the key of kind {kind}", lambda: request(node.router, key, model=model) == 200)  # noqa: B023
+        texts = read_everything(node, but="state/revisions/") | {"etcd": read_etcd(node)}
+        texts |= {name: read_command_line(pid) for name, pid in node.pids().items()}
+        assert node.cli("collect", str(tmp_path / "a.tar.gz"), timeout=120).returncode == 0
+        texts["collect"] = gzip.decompress((tmp_path / "a.tar.gz").read_bytes()).decode(errors="replace")
+        readable = (path for path in node.dir.rglob("*") if path.is_file() and path.stat().st_mode & 0o044)
+        texts |= {f"readable {path}": path.read_text(errors="replace") for path in readable}
+    assert [(name, kind) for name, text in texts.items() for kind, key in keys.items() if key in text] == []
 
 
 def test_secrets_are_redacted_in_the_last_message_of_a_rank() -> None:

@@ -6,7 +6,7 @@ from tests.node.test_own_key import KEY, RANK, RELAY, assert_needs_key, request,
 from tests.support.rank_client import url
 from tests.support.revisions import apply_changes
 from tests.support.routed_node import routed_file
-from tests.upgrade.upgraded_node import list_pending, start_unsecured_cluster
+from tests.upgrade.upgraded_node import list_pending, start_old_cluster, start_unsecured_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
@@ -31,6 +31,21 @@ def test_an_open_cluster_stays_open(tmp_path, monkeypatch, problem):
         node.start()
         node.wait_members(a="in")
         assert (request(node.router), request(url(node, RANK))) == (200, 200)
+
+
+@pytest.mark.parametrize("key", [KEY, ""])
+def test_the_key_of_the_daemon_stays_and_so_does_the_lack_of_one(monkeypatch, key):
+    monkeypatch.setenv("VLLM_API_KEY", key) if key else monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    with start_old_cluster(routed_file({"a": {}}, RELAY)) as cluster:
+        node = cluster["n0"]
+        node.wait_members(a="in")
+        pid = node.pids()[RANK]
+        node.upgrade()
+        apply_changes(node, {"restarts.max_delay": "77s"})
+        assert (list_pending(node), node.pids()[RANK]) == ([], pid)
+        restart_rank(node)
+        for base in (node.router, url(node, RANK)):
+            assert (request(base), request(base, key)) == (401 if key else 200, 200)
 
 
 def test_a_key_whose_file_has_vanished_before_the_upgrade_is_kept(tmp_path):

@@ -49,6 +49,7 @@ from yrnode.process.lock import is_node_locked
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs import known_secrets
 from yrnode.programs.base.spec_secrets import list_spec_secrets
+from yrnode.programs.key_sources import list_all_keys
 from yrnode.programs.leftovers import list_leftovers
 
 if TYPE_CHECKING:
@@ -218,7 +219,9 @@ def _describe_node(args: argparse.Namespace, location: DaemonLocation) -> tuple[
         node = replace(node, cluster=running.cluster, revisions=running.revisions)
         for cluster in running.clusters.values():
             secrets += known_secrets.list_file_secrets(cluster.model_dump(mode="json"), file)
-        node = replace(node, specs=running.build_specs(skip_missing_scripts=True))
+        hosts = running.create_hosts(skip_missing_scripts=True)
+        secrets += find_secret_values({"api-key": list_all_keys(hosts.values())})
+        node = replace(node, specs=running.build_specs(hosts))
     except UsageError as e:
         errors.append(e.lines[0])
     return node, [*secrets, *list_spec_secrets(node.specs)], next(iter(errors), "")

@@ -8,7 +8,7 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -34,6 +34,7 @@ from yrnode.programs.base.spec.host_values import list_commands
 from yrnode.programs.base.spec.inherited_variables import describe_unexported_variables
 from yrnode.programs.base.spec.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.programs.base.spec_secrets import list_spec_secrets
+from yrnode.programs.key_sources import list_all_keys
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.plugins import choose_plugin_variables
 from yrnode.programs.vllm.spec.resumption import choose_middleware_arguments
@@ -47,6 +48,7 @@ NEW_AT_EACH_START = "<new at each start>"
 RUNTIME_PLACEHOLDERS = {RPC_PORT_PLACEHOLDER: "<found on {node}>", NIC_PLACEHOLDER: "<found on {node}>"}
 """Values that only the node itself knows, when it starts."""
 _quote = functools.lru_cache(shlex.quote)
+_MIN_PART_OF_KEY = 8
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -64,7 +66,12 @@ def run(args: argparse.Namespace) -> int:
         print(line, file=sys.stderr)
     hosts = _create_hosts(cluster, nodes)
     print_warnings(describe_unexported_variables(hosts[0]))
-    rendered = [render_node(cluster, host.node, components.build_specs(host)) for host in hosts]
+    local = list_local_nodes(cluster)
+    keys = list_all_keys([hosts[0], *(host for host in hosts[1:] if host.node in local)])
+    rendered = [
+        render_node(cluster, host.node, [_hide_api_keys(spec, keys) for spec in components.build_specs(host)])
+        for host in hosts
+    ]
     if args.all:
         _print_nodes(args, rendered)
     else:
@@ -128,6 +135,15 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
         for spec in map(_hide_command_secrets, map(_add_plugins, specs))
     ]
     return {"node": node, "components": components}
+
+
+def _hide_api_keys(spec: ComponentSpec, keys: Collection[str]) -> ComponentSpec:
+    """Hide the variables from which an API key is built, whatever their names."""
+
+    def is_secret(value: str) -> bool:
+        return any(value == key or (len(value) >= _MIN_PART_OF_KEY and value in key) for key in keys)
+
+    return replace(spec, env={name: REDACTED if is_secret(value) else value for name, value in spec.env.items()})
 
 
 def _add_plugins(spec: ComponentSpec) -> ComponentSpec:

@@ -30,6 +30,7 @@ from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.security import keep_generated_key, keep_security
 from yrnode.node.revisions.startup import keep_reading
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host, list_present_scripts
 from yrnode.util import threads
@@ -69,16 +70,22 @@ class RunningConfig:
         if lines := find_world_writable_files(Path(self.location.file), *sorted(scripts)):
             raise UsageError(*lines)
 
-    def build_specs(self, *, skip_missing_scripts: bool = False) -> list[ComponentSpec]:
-        """Build the specs of this node's components. Raises UsageError if a script of `env_from` fails."""
+    def create_hosts(self, *, skip_missing_scripts: bool = False) -> dict[str, Host]:
+        """Return this node's host in each revision that runs. Raises UsageError if a script of `env_from` fails."""
         self.reject_writable_files()
         node = self.location.node
-        specs = list[ComponentSpec]()
+        hosts = {}
         for revision, cluster in self.clusters.items():
             if node in cluster.nodes and revision in self.targets.values():
                 scripts = list_present_scripts(cluster) if skip_missing_scripts else None
-                host = create_host(merge_current_keys(cluster, self.current), node, os.environ, scripts)
-                specs += (spec for spec in build_specs(host) if self.targets.get(spec.rollout_target) == revision)
+                hosts[revision] = create_host(merge_current_keys(cluster, self.current), node, os.environ, scripts)
+        return hosts
+
+    def build_specs(self, hosts: Mapping[str, Host] | None = None) -> list[ComponentSpec]:
+        """Build the specs of this node's components. Without `hosts`, it calls `create_hosts`."""
+        specs = list[ComponentSpec]()
+        for revision, host in (self.create_hosts() if hosts is None else hosts).items():
+            specs += (spec for spec in build_specs(host) if self.targets.get(spec.rollout_target) == revision)
         return sorted(specs, key=lambda spec: spec.tier.order)
 
 

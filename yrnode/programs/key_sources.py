@@ -41,6 +41,12 @@ def collect_keys(cluster: Cluster, engine_env: Mapping[str, str]) -> dict[str, t
     return {name: list_source_keys(cluster, cluster.groups[name], engine_env) for name in known}
 
 
+def list_all_keys(hosts: Iterable[Host]) -> list[str]:
+    """List the keys of all groups, to redact them in variables of any name."""
+    found = (keys for host in hosts for keys in collect_keys(host.cluster, host.engine_env).values())
+    return list({key for keys in found for key in keys})
+
+
 def collect_usable_keys(host: Host) -> dict[str, tuple[str, ...]]:
     """Return the keys as `collect_keys` does. One that is incomplete, or the name of a variable, counts as none."""
     groups = {name: group.with_keys(RevisionKeys()) for name, group in host.cluster.groups.items()}
