@@ -32,7 +32,7 @@ LARGE_INSTALLATIONS = {
     "arm": "arm-package",
     "tests/versions/test_other_versions.py": "other-versions",
     "tests/node/test_vllm_router.py": ".versions/vllm-router-0.2.0/.done",
-    "tests/relay/test_behind_litellm.py": ".versions/litellm-1.108.36/.done",
+    "tests/relay/test_behind_litellm.py": ".versions/litellm-1.117.1/.done",
     "tests/ascend/test_real_agents.py": "coding-agents",
     "tests/ascend/test_pool_loads.py": "mooncake",
     "tests/ascend/test_seeded_pool_faults.py": "mooncake",

@@ -19,7 +19,7 @@ from tests.support.token_usage import APIS, ask_for_usage, build_request, create
 
 PAGE = ROOT / "docs/guides/usage.md"
 SECTION = "Quotas with LiteLLM"
-RELEASE = "1.108.36"
+RELEASE = "1.117.1"
 LITELLM = Path(os.environ.get("YRNODE_LITELLM", ROOT / f".versions/litellm-{RELEASE}/bin/litellm"))
 GATEWAY = "http://127.0.0.1:4000"
 OFFLINE = {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True"}

@@ -6,7 +6,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 dir=$(cd "$1" && pwd)
 cd "$dir"
 # NIXL moves KV blocks between two ranks. Over TCP, it needs none of the CUDA packages that it requires.
-venv/bin/pip install -q --no-deps nixl==1.5.2 nixl-cu12==1.5.2
+venv/bin/pip install -q --no-deps nixl==1.6.0 nixl-cu12==1.6.0
 cp -r "$here/vllm_cpu_dp_plugin" plugin
 venv/bin/pip install -q --no-deps --no-build-isolation ./plugin
 venv/bin/python "$here/make_tiny_model.py" "$dir/models"
