@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import netns
+from tests.support.access_log import read_access_log
 from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import READY_S, build_group
 from tests.support.certs import Certs, make_certs
@@ -146,7 +147,8 @@ def test_without_the_context_setting_codex_fails_and_claude_code_recovers_from_4
 
 def test_a_response_continues_after_its_rank_is_killed(stack, start_agent):
     (stack.faults / "midway").write_text("sleep 0.2")
-    agents = [start_agent(program, "kill", words=300) for program in RECIPES]
+    words = 300
+    agents = [start_agent(program, "kill", words=words) for program in RECIPES]
     wait_until(lambda: all(stack.list_groups_that("began", agent) for agent in agents), 120)
     for group in stack.groups:
         if hit := [agent for agent in agents if group in stack.list_groups_that("began", agent)]:
@@ -155,7 +157,13 @@ def test_a_response_continues_after_its_rank_is_killed(stack, start_agent):
     for agent in agents:
         assert agent.finishes(), agent.read_output()
         assert len(stack.list_groups_that("began", agent)) == 1, "the agent has sent its request again"
-    stack.node.wait("the relay's count", lambda: stack.node.read_counts()["resumed"] == len(agents))
+
+    def list_resumed():
+        # The kill may also interrupt the short request with which an agent gets a title.
+        entries = read_access_log(stack.node.dir / "n0/log/requests")
+        return [each["outcome"] for each in entries if each["was_resumed"] and each["events"] > words]
+
+    wait_until(lambda: list_resumed() == ["completed"] * len(agents), report=list_resumed)
 
 
 def kill_rank(stack, group, agents):
