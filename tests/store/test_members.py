@@ -46,10 +46,11 @@ async def write(store: Store, key: str, value: bytes) -> int:
 async def test_requests_and_watches_continue_without_the_leader(
     connect: StoreFactory, own_etcds: list[Etcd], prefix: str, fault: str, credentials: Credentials
 ) -> None:
+    # With users, etcd 3.5.28 and later show their status only after a login.
+    leader = leader_of(own_etcds)
     if credentials.user:
         enable_auth(own_etcds[0].call, prefix)
     urls = [etcd.url for etcd in own_etcds]
-    leader = leader_of(own_etcds)
     # The leader is the preferred endpoint, also for the watch.
     ours = [leader.url, *(url for url in urls if url != leader.url)]
     store = connect(*ours, timeout_s=3.0, credentials=credentials)
