@@ -142,6 +142,8 @@ class CurrentRevision:
     """A copy for the same nodes."""
     key_digests: Mapping[Name, Name] = field(default_factory=dict, hash=False)
     """A copy for the same nodes."""
+    generated_key: Name = field(default="", repr=False)
+    """A copy for the same nodes, only if etcd does not get the text because of another secret in it."""
 
 
 class Effect(Enum):

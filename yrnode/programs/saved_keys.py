@@ -33,7 +33,7 @@ MAX_UNUSED = 16
 class SavedKeys:
     """The content of the file. `of_daemon`: the last key in the daemon's own environment, for the commands.
 
-    Only 0.7.0 has written the last two fields (`compat/migration/rank_keys.py`).
+    The last two fields show the keys of a revision that has no digests (`compat/migration/rank_keys.py`).
     """
 
     by_digest: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
@@ -54,7 +54,14 @@ def load_saved_keys(state_dir: Path) -> SavedKeys:
     return SavedFile(state_dir / FILE, SavedKeys).load() or SavedKeys()
 
 
-def save_keys(state_dir: Path, keys: Iterable[tuple[str, ...]], used: Collection[str], of_daemon: str | None) -> None:
+def save_keys(
+    state_dir: Path,
+    keys: Iterable[tuple[str, ...]],
+    used: Collection[str],
+    of_daemon: str | None,
+    *,
+    is_first_start: bool = False,
+) -> None:
     """Add keys to the file, and remove old ones whose digests are not `used`.
 
     A failure is reported as that of any saved file.
@@ -64,6 +71,8 @@ def save_keys(state_dir: Path, keys: Iterable[tuple[str, ...]], used: Collection
     removed = [digest for digest in known if digest not in used][:-MAX_UNUSED]
     by_digest = {digest: each for digest, each in known.items() if digest not in removed}
     new = replace(old, by_digest=by_digest, of_daemon=of_daemon or old.of_daemon)
+    if is_first_start and of_daemon:
+        new = replace(new, uses_daemon_key=True)
     if new != old:
         with contextlib.suppress(OSError):
             SavedFile(state_dir / FILE, SavedKeys).write(new)

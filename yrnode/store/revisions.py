@@ -48,8 +48,10 @@ class RevisionStore:
         current = codec.decode_if_valid(CurrentRevision, await self.store.get(self.keys.current_revision))
         return current.id if current else ""
 
-    async def make_current(self, revision: Revision, seen: ClusterState, *, with_text: bool = True) -> bool:
-        """Return False if the current revision is no longer the one in `seen`."""
+    async def make_current(
+        self, revision: Revision, seen: ClusterState, *, with_text: bool = True, with_key: bool = False
+    ) -> bool:
+        """Return False if the current revision is no longer the one in `seen`. `with_key`: the generated one."""
         key = self.keys.current_revision
         known = seen.current_revision or seen.invalid_values.get(key)
         current = CurrentRevision(
@@ -60,6 +62,7 @@ class RevisionStore:
             hash_seeds=revision.hash_seeds,
             is_secured=revision.is_secured,
             key_digests=revision.key_digests or {},
+            generated_key=revision.generated_key if with_key and not with_text else "",
         )
         operations = [Put(key, codec.encode(current))]
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []

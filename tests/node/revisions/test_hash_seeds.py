@@ -476,6 +476,17 @@ async def test_a_node_with_only_the_file_never_runs_a_revision_without_its_seeds
     state.cluster = replace(state.cluster, current_revision=CurrentRevision(revision.id, hash_seeds=SEEDS))
     assert await RevisionSync._fetch_revision(sync, revision.id) == revision
 
+    async def read_nothing(_):
+        return None
+
+    closed = replace(revision, generated_key="generated")
+    stored = CurrentRevision(closed.id, hash_seeds=SEEDS, generated_key="generated")
+    state.cluster = replace(state.cluster, current_revision=stored)
+    with pytest.raises(RequestRejected):
+        await RevisionSync._fetch_revision(sync, closed.id)
+    sync.trusts_etcd, sync.store = True, SimpleNamespace(read_revision=read_nothing)
+    assert await RevisionSync._fetch_revision(sync, closed.id) == closed
+
 
 @pytest.mark.parametrize("backend", ["mooncake", "memcache", "yuanrong"])
 @pytest.mark.parametrize("roles", [("both", "both"), ("producer", "consumer")])

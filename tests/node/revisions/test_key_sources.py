@@ -181,6 +181,22 @@ def test_a_vanished_key_is_kept_and_only_the_file_opens_the_group(start, source)
         assert node.get_keys() == ()
 
 
+def test_a_key_that_has_vanished_on_one_node_is_not_lost_with_another_edit(start):
+    node = start("daemon")
+    node.change_key("")
+    node.hear_from_other_node(OLD)
+    with pytest.raises(RequestRejected, match="different API keys"):
+        node.apply({"env_from": REMOVED})
+
+
+def test_a_first_key_in_the_config_file_locks_no_client_out_before_its_rollout(start):
+    node = start("config", "")
+    first = node.node.current.id
+    node.change_key(NEW)
+    assert node.apply()
+    assert (node.render(first).api_keys, node.get_keys()) == ({"serve": ()}, (NEW,))
+
+
 def test_a_key_ends_with_its_script(start):
     node = start("script")
     assert node.apply({"env_from": REMOVED})
@@ -270,6 +286,9 @@ def test_a_revision_of_0_7_0_keeps_the_keys_that_it_had(start, tmp_path, source,
     (tmp_path / "state" / FILE).write_text(json.dumps(saved | {"of_scripts": {scripts: saved.get("of_scripts", {})}}))
     node = start(source, now, None)
     assert node.get_keys() == expected
+    # A group on another node may run a revision that this one loads only later.
+    node.node.files.save_text(other := replace(store(EDIT, 2), is_secured=True))
+    assert node.get_keys(other.id) == expected
     assert ("changed-key" in node.list_notices()) == (now == NEW)
     if (now,) * bool(now) == expected:
         first = node.node.current.id

@@ -244,7 +244,9 @@ def test_a_group_gets_a_new_node_without_a_restart_of_the_cache() -> None:
 
 def give_keys(node, revision, digest):
     rendered = node.state.revisions.rendered
-    rendered[revision] = replace(rendered[revision], key_digests=dict.fromkeys(("blue", "green"), digest))
+    rendered[revision] = replace(
+        rendered[revision], key_digests={} if digest is None else dict.fromkeys(("blue", "green"), digest)
+    )
 
 
 def load_kept_keys(node, digest):
@@ -257,7 +259,8 @@ def load_kept_keys(node, digest):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "keeps_new"), [("", "b", True), ("a", "b", True), ("a", "a", False), ("a", "", False)]
+    ("old", "new", "keeps_new"),
+    [("", "b", True), (None, "b", True), ("a", "b", True), ("a", "a", False), ("a", "", False)],
 )
 def test_a_rollback_neither_opens_a_group_nor_brings_a_key_back(old, new, keeps_new):
     node = TwoRevisions(FLAG)

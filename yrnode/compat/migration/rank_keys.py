@@ -14,7 +14,7 @@ from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
 def restore_key_variables(
     cluster: Cluster, engine_env: Mapping[str, str], saved: SavedKeys, own_key: str | None, *, has_run: bool
 ) -> dict[str, str]:
-    """Return the environment after `env_from` as that release had it. `has_run`: the revision, on this node.
+    """Return the environment after `env_from` as that release had it. `has_run`: the node has had a revision.
 
     It used the daemon's own key only if the node had one at its first start, and it restored the variables that had
     lost their value.
@@ -22,7 +22,7 @@ def restore_key_variables(
     env = dict(engine_env)
     restored = {}
     if cluster.is_secured and (saved.uses_daemon_key or not has_run):
-        restored[API_KEY_VARIABLE] = saved.of_daemon if saved.uses_daemon_key else ""
+        restored[API_KEY_VARIABLE] = saved.of_daemon
     elif env.get(API_KEY_VARIABLE) == own_key:
         env.pop(API_KEY_VARIABLE, None)
     restored |= saved.of_scripts.get(_digest_sources(cluster), {})

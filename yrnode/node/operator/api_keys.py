@@ -64,7 +64,7 @@ def add_key_digests(
     applied = current.revision.key_digests or {}
     usable = {} if new.error else collect_usable_keys(renderer.create_key_host(new))
     problems = {name: find_source_problem(name, applied.get(name, ""), found) for name, found in sources.items()}
-    vanished = {name: problem for name, problem in problems.items() if problem and not any(sources[name].values())}
+    vanished = {name: problems[name] for name in sources if applied.get(name) and not all(sources[name].values())}
     digests: dict[str, str] = {}
     for name, group in new.cluster.groups.items():
         problem = None

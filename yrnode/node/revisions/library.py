@@ -92,7 +92,7 @@ class RevisionLibrary:
         """Save the API keys, and then the digests that this node has added to the saved revisions."""
         used = {digest for each in loaded for digest in (each.revision.key_digests or {}).values()}
         keys = (keys for each in loaded for keys in each.own_keys)
-        save_keys(self.renderer.state_dir, keys, used, self.renderer.own_key)
+        save_keys(self.renderer.state_dir, keys, used, self.renderer.own_key, is_first_start=not self.saved.current)
         saved = self.files.list_ids()
         for revision in (each.revision for each in loaded if each.revision.id in saved):
             with contextlib.suppress(OSError):

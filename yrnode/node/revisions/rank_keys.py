@@ -45,8 +45,7 @@ def _take_source_keys(renderer: Renderer, loaded: LoadedRevision) -> LoadedRevis
     """Make the keys of the sources those of the groups for which the revision has no digest."""
     revision, cluster, env = loaded.revision, loaded.cluster, loaded.engine_env
     if revision.key_digests is None:
-        state = RevisionFiles(renderer.state_dir).load_state()
-        has_run = revision.id in (state.current, *state.installed.values())
+        has_run = bool(RevisionFiles(renderer.state_dir).load_state().current)
         saved = load_saved_keys(renderer.state_dir)
         env = restore_key_variables(cluster, env, saved, renderer.own_key, has_run=has_run)
         env = add_generated_key(cluster, env)

@@ -123,7 +123,11 @@ class RevisionSync:
             return False
         has_failed_script = any(loaded.error for loaded in self.library.loaded.values())
         # The sources give only the current keys, so it would not help to read them again for an old revision.
-        lacks_keys = bool(self.library.current.lacking_keys)
+        with_new_keys = (
+            self.library.current,
+            *(each for each in self.library.loaded.values() if each.revision.keys_from),
+        )
+        lacks_keys = any(each.lacking_keys for each in with_new_keys)
         return is_placed and not has_failed_script and not lacks_keys and not self.node_state.revisions.unavailable
 
     def _awaits_other_nodes(self, snapshot: Snapshot) -> bool:
@@ -207,8 +211,11 @@ class RevisionSync:
             text = await self.validator.read_own_file()
             reading = find_reading(text, revision_id) or FIRST_READING
             stored = self.node_state.cluster.current_revision
-            seeds = stored.hash_seeds if stored and stored.id == revision_id else {}
-            revision = self._copy_defaults(Revision(get_number(revision_id), text, reading=reading, hash_seeds=seeds))
+            revision = Revision(get_number(revision_id), text, reading=reading)
+            if stored and stored.id == revision_id:
+                key = stored.generated_key if is_trusted else ""
+                revision = replace(revision, hash_seeds=stored.hash_seeds, generated_key=key)
+            revision = self._copy_defaults(revision)
         if revision.id != revision_id:
             if is_trusted:
                 raise RequestRejected("its text is neither in etcd nor in this node's file; run yrnode apply")
@@ -253,7 +260,7 @@ class RevisionSync:
         if policy.should_store_current(snapshot):
             await asyncio.to_thread(self.library.files.save_text, current.revision)
             is_written = await self.store.make_current(
-                current.revision, snapshot.cluster, with_text=self._may_store(current)
+                current.revision, snapshot.cluster, with_text=self._may_store(current), with_key=self.trusts_etcd
             )
             if is_written and not snapshot.revisions.is_provisional:
                 stored = snapshot.cluster.current_revision

@@ -50,9 +50,9 @@ def list_revisions_with_kept_keys(states: Iterable[RolloutState], facts: Facts) 
 
 
 def _has_other_keys(groups: Iterable[str], old: str, new: str, revisions: RevisionView) -> bool:
-    """Whether one of the groups has a key in the new revision, and other keys or none in the old one."""
+    """Whether one of the groups has a key in the new revision, and is not known to have it in the old one."""
     before, after = revisions.get_key_digests(old), revisions.get_key_digests(new)
-    return any(after.get(name) and before.get(name, after[name]) != after[name] for name in groups)
+    return any(after.get(name) and before.get(name) != after[name] for name in groups)
 
 
 def _take_keys(state: RolloutState, source: str, revisions: RevisionView) -> RolloutState | None:

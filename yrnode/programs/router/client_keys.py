@@ -16,5 +16,7 @@ def list_client_keys(cluster: Cluster, name: str, engine_env: Mapping[str, str])
     """
     is_decode = cluster.router is not None and name in cluster.router.decode_groups
     names = (name, *list_peers(cluster, name)) if is_decode else (name,)
-    keys = (list_rank_keys(cluster, cluster.groups[each], engine_env) for each in names)
+    # A first key in a config file counts for the clients only with its rollout.
+    groups = (cluster.groups[each] for each in names if cluster.groups[each].keys.digest != "")
+    keys = (list_rank_keys(cluster, group, engine_env) for group in groups)
     return next(filter(None, keys), ())
