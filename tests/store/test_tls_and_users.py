@@ -18,7 +18,7 @@ from tests.store.conftest import (
     read_events_until,
 )
 from tests.support.certs import Certs
-from tests.support.etcd import PASSWORD, Etcd, enable_auth, start_etcd
+from tests.support.etcd import PASSWORD, Etcd, enable_auth, read_version, start_etcd
 from tests.support.waiting import scale
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreRejected, StoreUnavailable
@@ -27,6 +27,8 @@ from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Put, mod_is
 
 OTHER = "/other/"
+HIDING_STATUS = ("3.5.28", "3.5.29", "3.5.30", "3.5.31")
+"""These versions show their status only to the role root, as the reference of `etcd.auth` states."""
 
 
 def build_credentials(certs: Certs, name: str = "client", user: Credentials = NO_CREDENTIALS) -> Credentials:
@@ -45,7 +47,11 @@ async def use_all_calls(connect: StoreFactory, etcd: Etcd, credentials: Credenti
         revision = await store.put(prefix + "a", b"1")
         assert (await store.txn([mod_is(prefix + "a", revision)], [Put(prefix + "b", b"2")])).succeeded
         await read_events_until(watch, prefix + "b")
-        assert (await store.status()).store_version > revision
+        if credentials.user and read_version(etcd.argv[0]) in HIDING_STATUS:
+            with pytest.raises(StoreRejected, match="permission denied"):
+                await store.status()
+        else:
+            assert (await store.status()).store_version > revision
         await delete(store, prefix, prefix=True)
         assert (await store.list(prefix)).items == ()
 
