@@ -9,6 +9,7 @@ from tests.ascend.failed_load import check_failed_load
 from tests.support.ascend_cluster import READY_S, LabNode
 from tests.support.ascend_releases import WITH_STORE
 from tests.support.block_cluster import A, B, block_cluster
+from tests.support.cluster_file import REMOVED
 from tests.support.releases import LAST_RELEASE, use_datasystem
 from tests.support.revisions import run_command
 from tests.upgrade.upgraded_node import UpgradedNode
@@ -29,6 +30,8 @@ def test_a_new_rank_finds_the_blocks_of_the_last_release_and_survives_a_failed_l
     # This datasystem rejects a dot in a key, so the plug-ins of both releases convert the keys.
     model = shutil.copytree(etcd_lab.get_model(), tmp_path / "GLM-5.2")
     changes = {"groups.a.model": model, "groups.b.model": model, "bin.dscli": use_datasystem()["bin.dscli"]}
+    # The last release rejects these keys.
+    changes |= {"datasystem.coordinator_port": REMOVED, "generate_api_key": REMOVED}
     with block_cluster(etcd_lab, changes, kind=partial(UpgradedLabNode, LAST_RELEASE)) as cluster:
         cluster.wait_until_shared()
         document = cluster.store(A)

@@ -24,7 +24,7 @@ def nodes():
     """The tests share them, in their order. Their client never retries, and has open streams."""
     if not VLLM_ROUTER:
         pytest.skip("YRNODE_VLLM_ROUTER is not set")
-    first_day = {"router.relay": True, **use_datasystem()}
+    first_day = {"router.relay": True, "generate_api_key": REMOVED, **use_datasystem()}
     with contextlib.closing(SeveralRouters(VLLM_ROUTER, first_day, partial(UpgradedMachine, LAST_RELEASE))) as found:
         yield found
 
