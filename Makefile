@@ -176,15 +176,16 @@ lint: $(VENV)/.dev
 DOWNLOAD_LOCKED = $(PY) -m pip download -q --disable-pip-version-check --require-hashes -d $(@D)
 # For this machine, pip may choose wheels that need a later glibc than `yrnode deploy` accepts.
 FOR_HOSTS = --only-binary :all: --platform manylinux2014_$$(uname -m) --platform manylinux_2_28_$$(uname -m)
-LAST_RELEASE = $$($(PY) -c 'from tests.support.releases import LAST_RELEASE; print(LAST_RELEASE)')
+find_commit = $$($(PY) -c 'from tests.support import releases; print(releases.$(1))')
 
 # What the commands of the README and the quick start install. Their tests have no network.
-# In the tests of upgrades, the last release deploys the wheels of its own lock.
+# In the tests of upgrades, an earlier release deploys the wheels of its own lock.
 $(VENV)/wheels/.done: packaging/requirements/local.txt tests/support/releases.py | $(VENV)/.dev
 	$(DOWNLOAD_LOCKED) -r $<
 	$(SELECT_ETCD_DATASYSTEM) $< | $(DOWNLOAD_LOCKED) -r /dev/stdin
 	$(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r $(<D)/base.txt
-	git show $(LAST_RELEASE):$(<D)/base.txt | $(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r /dev/stdin
+	git show $(call find_commit,LAST_RELEASE):$(<D)/base.txt | $(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r /dev/stdin
+	git show $(call find_commit,VERSION_0_6_0):$(<D)/base.txt | $(DOWNLOAD_LOCKED) $(FOR_HOSTS) -r /dev/stdin
 	@touch $@
 
 $(VENV)/router-wheels/.done: | $(VENV)/.dev
