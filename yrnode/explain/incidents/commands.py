@@ -13,6 +13,7 @@ _HOST_COMMANDS = (
     "npu-smi",
     "yrnode check",
     "yrnode collect",
+    "yrnode keys list",
     "yrnode status ",
     "yrnode notify",
 )
