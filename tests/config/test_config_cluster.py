@@ -17,6 +17,7 @@ from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 EXAMPLES = Path(__file__).resolve().parents[2] / "config"
 ALL_KEYS = """\
 cluster: glm5-pd
+generate_api_key: false
 share_prefix_cache: true
 nodes:
   p0: {address: 10.0.0.1, nic: enp67s0f0np0, ssh: admin@p0}

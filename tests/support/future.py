@@ -20,6 +20,9 @@ _TABLES = {
         "fingerprints",
         "idle_tiers",
         "coordinators",
+        "key_digests",
+        "replaced_keys",
+        "source_keys",
     ),
 }
 """Their keys are names, not fields."""

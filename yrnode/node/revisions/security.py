@@ -58,4 +58,7 @@ def may_join_without_tls(env: Mapping[str, str]) -> bool:
 
 
 def had_first_format(state_dir: Path) -> bool:
-    return needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR)
+    # No daemon starts with a directory that it may not read, and the host checks name the cause.
+    with contextlib.suppress(PermissionError):
+        return needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR)
+    return False
