@@ -228,10 +228,12 @@ def test_a_frozen_worker_is_named_by_the_other_nodes_which_keep_theirs(lab: Runn
     finally:
         os.kill(worker["pid"], signal.SIGCONT)
         lab["n2"].start()
-    # The keys of a worker must also work after it has left the ring and joined it again.
-    lab.wait("a new worker", lambda: lab["n2"].component("worker").get("generation") == worker["generation"] + 1, 90)
+    # The worker joins the ring again by itself, and its keys must then work.
     lab.wait_ready(150)
     lab.wait("all in the ring", is_ring_complete)
+    lab.wait("working peers", lambda: have_status("ok"))
+    assert lab["n0"].cli("kv-check", "--to", "n2", "--count", "8", "--sizes", "4KB").returncode == 0
+    assert lab["n2"].component("worker")["pid"] == worker["pid"]
     assert [node.pids() for node in others] == before
 
 
