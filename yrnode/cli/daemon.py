@@ -139,7 +139,7 @@ def _wait_for_mount(key: str, path: Path) -> None:
 
 
 def _require_certificates(local: LocalConfig) -> LocalConfig:
-    """Raise UsageError if a node lacks the default certificates, unless it is told that its cluster has none."""
+    """Raise UsageError if a node lacks the default certificates, unless it may join a cluster that has none."""
     cluster, renderer = local.cluster, local.renderer
     if cluster.has_own_certificates or not lacks_default_certificates(cluster):
         return local
@@ -157,7 +157,7 @@ def _joins_open_cluster(local: LocalConfig) -> bool:
     cluster, node = local.cluster, local.renderer.node
     # `deploy` has read the mark on the other hosts, and would have brought certificates.
     is_deployed = INSTALL_DIR.is_dir() and is_lease_held()
-    # An earlier daemon was told so, and has ended before it could save a revision.
+    # An earlier daemon was allowed to join, and has ended before it could save a revision.
     is_running = is_node_running(components.create_host(cluster, node, os.environ, scripts=()))
     return is_deployed or is_running or may_join_without_tls(os.environ)
 

@@ -197,6 +197,20 @@ def test_a_first_key_in_the_config_file_locks_no_client_out_before_its_rollout(s
     assert (node.render(first).api_keys, node.get_keys()) == ({"serve": ()}, (NEW,))
 
 
+def test_a_log_that_a_script_names_does_not_keep_the_scripts_running(start, tmp_path, monkeypatch):
+    monkeypatch.setattr(key_watch, "PAUSE_FACTOR", 10**9)
+    node = start("file")
+    with (tmp_path / "env.sh").open("a") as script:
+        script.write(f"\nLOG={tmp_path}/written; echo >>{tmp_path}/runs\n")
+    for number in range(3):
+        (tmp_path / "written").write_text(str(number))
+        node.watch()
+    assert (tmp_path / "runs").read_text() == "\n"
+    node.set_key(NEW)
+    assert node.apply()
+    assert node.get_keys() == (NEW,)
+
+
 def test_a_key_ends_with_its_script(start):
     node = start("script")
     assert node.apply({"env_from": REMOVED})

@@ -19,6 +19,12 @@ from yrnode.util.threads import Lane
 
 PERIOD_S = 2.0
 AGREEMENT_TIMEOUT_S = 3 * PERIOD_S
+"""How long `apply` waits for the other nodes' keys, in addition to twice the time that its own scripts took."""
+PAUSE_FACTOR = 100
+"""After a changed file has left the keys as they were, the files are ignored for this multiple of the scripts' time.
+
+A script may name a file that changes all the time, such as a log.
+"""
 _POLL_S = 0.2
 
 
@@ -36,6 +42,7 @@ class KeyWatch:
         self._watched: LoadedRevision | None = None
         self._file_times: Mapping[Path, int] = {}
         self._differences: set[tuple[str, str]] = set()
+        self._paused_until = 0.0
 
     async def check_sources(self) -> None:
         current = self._library.current
@@ -43,8 +50,13 @@ class KeyWatch:
             self._watched, self._file_times = current, current.file_times
             self._publish(current, current.source_keys)
         times = await self._lane.run(read_file_times, self._file_times) if self._file_times else {}
-        if times != self._file_times or not self._list_differences() <= self._differences:
+        began = time.monotonic()
+        has_changed_file = times != self._file_times and began >= self._paused_until
+        if has_changed_file or not self._list_differences() <= self._differences:
+            before = self._state.revisions.source_keys
             await self._read_sources()
+            if has_changed_file and self._state.revisions.source_keys == before:
+                self._paused_until = began + PAUSE_FACTOR * (time.monotonic() - began)
         problems = find_own_problems(self._state.revisions, self.collect_sources())
         report_problems(self._state, self._events, "API keys", problems)
 
@@ -53,8 +65,10 @@ class KeyWatch:
 
     async def compare_sources(self) -> LoadedRevision:
         """Return the current revision as its scripts are now, once the other nodes had time to read theirs."""
+        began = time.monotonic()
         present = await self._read_sources()
-        deadline = time.monotonic() + AGREEMENT_TIMEOUT_S
+        now = time.monotonic()
+        deadline = now + AGREEMENT_TIMEOUT_S + 2 * (now - began)
         while self._list_differences() and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         return present

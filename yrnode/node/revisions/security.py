@@ -50,7 +50,7 @@ def lacks_default_certificates(cluster: Cluster) -> bool:
 
 
 def may_join_without_tls(env: Mapping[str, str]) -> bool:
-    """Whether the operator has told a node with an empty disk that its cluster has no certificates.
+    """Whether the operator allows a node with an empty disk to join a cluster without certificates.
 
     The node cannot find that out, because any host can respond like an etcd without TLS.
     """

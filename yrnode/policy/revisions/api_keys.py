@@ -22,7 +22,7 @@ SourceKeys = Mapping[str, Mapping[str, str]]
 """By group and node, the digest of the keys that the sources give."""
 
 
-def keep_keys(target: str, state: RolloutState, revisions: RevisionView) -> RolloutState | None:
+def take_failed_keys(target: str, state: RolloutState, revisions: RevisionView) -> RolloutState | None:
     """Return the state after a rollback with the keys of the failed revision. None until that one is loaded."""
     groups = revisions.get_key_digests(state.returned_from) if target == ROUTER else [target]
     if not _has_other_keys(groups, state.revision, state.returned_from, revisions):

@@ -16,7 +16,7 @@ from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.components.successors import find_failed_rollout
 from yrnode.policy.revisions import trial
-from yrnode.policy.revisions.api_keys import follow_kept_keys, keep_keys
+from yrnode.policy.revisions.api_keys import follow_kept_keys, take_failed_keys
 from yrnode.policy.revisions.spare_rollouts import is_idle_spare
 
 
@@ -48,7 +48,7 @@ def _finish_trial(name: str, state: RolloutState, facts: Facts) -> SaveRollout |
     can_return = state.may_return and good and good.list_specs(name)
     if can_return and (cause := next(filter(None, (trial.find_component_failure(p, facts) for p in parts)), None)):
         reason = str(replace(cause, node=facts.node_name))
-        returned = keep_keys(name, state.return_to_good(reason), facts.revisions)
+        returned = take_failed_keys(name, state.return_to_good(reason), facts.revisions)
         return SaveRollout(name, returned) if returned else None
     if name == ROUTER and (followed := follow_kept_keys(state, facts)):
         return SaveRollout(name, followed)

@@ -34,7 +34,7 @@ from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.components.cached_blocks import collides
 from yrnode.policy.revisions import trial
-from yrnode.policy.revisions.api_keys import keep_keys
+from yrnode.policy.revisions.api_keys import take_failed_keys
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import find_joined_groups, get_group_rollout, list_active_groups
 from yrnode.policy.revisions.key_collisions import list_block_changes, may_share_keys
@@ -143,15 +143,15 @@ def plan_rollback(group: str, reason: str, facts: Facts) -> dict[str, RolloutSta
     returning = (name for name in joined if states[name].revision != get_group_rollout(name, facts).revision)
     if any(_has_other_transfer(group, name, states[name].revision, facts) for name in returning):
         return None
-    return _keep_keys(states, facts) if _can_run(states, facts) else None
+    return _take_failed_keys(states, facts) if _can_run(states, facts) else None
 
 
-def _keep_keys(states: dict[str, RolloutState], facts: Facts) -> dict[str, RolloutState] | None:
+def _take_failed_keys(states: dict[str, RolloutState], facts: Facts) -> dict[str, RolloutState] | None:
     """Return the states with the API keys that the groups have now. None until those revisions are loaded."""
     kept = {}
     for name, state in states.items():
         is_undone = state != get_group_rollout(name, facts)
-        if (final := keep_keys(name, state, facts.revisions) if is_undone else state) is None:
+        if (final := take_failed_keys(name, state, facts.revisions) if is_undone else state) is None:
             return None
         kept[name] = final
     return kept
