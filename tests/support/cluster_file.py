@@ -32,6 +32,8 @@ DEFAULT_SECURITY = {"network.trusted": REMOVED}
 """Changes that give etcd its default certificates. Several nodes then need `yrnode certs --install`."""
 NO_KEY = {"generate_api_key": False}
 """Changes for a cluster beyond loopback whose clients send no API key."""
+NO_FILTER = {"network.filter": False}
+"""Changes for a cluster beyond loopback that needs no nftables."""
 NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
 """The `checks` of a test that takes the requests or tokens of a rank for its own."""
 RARE_TESTS = {"rank.canary": {"period": "30m"}, "rank.cache": {"period": "30m"}, **NO_PROBES}
@@ -74,6 +76,7 @@ class ClusterFile(dict):
         copy = self.changed({})
         copy.pop("generate_api_key", None)
         (copy.get("datasystem") or {}).pop("coordinator_port", None)
+        copy.get("network", {}).pop("filter", None)
         return copy
 
     def __str__(self) -> str:
@@ -141,7 +144,7 @@ def cluster_file(
         datasystem={"port": worker, "coordinator_port": free_everywhere(nodes), **SMALL_WORKER} if cache else False,
         groups={"serve": fake_group(dict.fromkeys(names, ranks), rank, cache=cache, args=args)},
     )
-    return file.changed(({} if at(0).startswith("127.") else NO_KEY) | keys)
+    return file.changed(({} if at(0).startswith("127.") else NO_KEY | NO_FILTER) | keys)
 
 
 def node_file(

@@ -47,7 +47,7 @@ MAX_OF_ONE_KIND = 3
 _SPARE_NOTICES = ("not-replaced", "replacement-due", "spare-unavailable", "replaced")
 _FAILURE_NOTICES = (
     *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "bare-proxy"),
-    *("lossy-etcd", "open-etcd", "open-external-etcd", "open-entry"),
+    *("lossy-etcd", "open-etcd", "open-external-etcd", "open-entry", "open-ports"),
 )
 
 

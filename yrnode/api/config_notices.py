@@ -1,6 +1,6 @@
 """Turn `config` of the status into notices for the command line and the web page: what is open, and the next command.
 
-There is none while everything runs the current revision, etcd and the entry are protected, and restarts are not
+There is none while everything runs the current revision, etcd and the ports are protected, and restarts are not
 limited. `explain/incidents/chinese.py` has the Chinese texts.
 """
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.config.bare_proxy import BARE_PROXY, BARE_PROXY_ADVICE
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER, SECURE_COMMAND
+from yrnode.config.port_filter import FILTER_COMMAND, OPEN_PORTS
 from yrnode.config.router import CLOSING, OPEN_ENTRY
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
@@ -94,6 +95,7 @@ NOTICES = {
     "open-etcd": (f"{_OPEN_ETCD}; enable certificates, or {ACCEPTANCE}", SECURE_COMMAND),
     "open-external-etcd": (f"{_OPEN_ETCD}; let it require one and name it in etcd.tls, or {ACCEPTANCE}",),
     "open-entry": (f"{OPEN_ENTRY}; {CLOSING}",),
+    "open-ports": (f"{OPEN_PORTS}; close them with a rolling update, or set network.filter to false", FILTER_COMMAND),
 }
 """The text and then the commands for each kind of notice, the most urgent kind first."""
 _ONLY_ON_NODES = ("unapplied", "unused")
@@ -166,6 +168,10 @@ def describe_only_exits() -> NoticeJson:
 
 def describe_open_entry() -> NoticeJson:
     return _create_notice("open-entry", {}, [])
+
+
+def describe_open_ports() -> NoticeJson:
+    return _create_notice("open-ports", {}, [])
 
 
 def describe_open_etcd(*, is_external: bool) -> NoticeJson:

@@ -12,6 +12,7 @@ from yrnode.api.config_notices import (
     describe_only_exits,
     describe_open_entry,
     describe_open_etcd,
+    describe_open_ports,
     describe_outdated_keys,
     describe_rejecting_settings,
     describe_replaced_mounts,
@@ -102,6 +103,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         config["notices"].append(describe_open_etcd(is_external=not rendered.list_nodes(ETCD_COMPONENT)))
     if revisions.of_router and revisions.of_router.is_entry_open:
         config["notices"].append(describe_open_entry())
+    if rendered and rendered.has_open_ports:
+        config["notices"].append(describe_open_ports())
     return config
 
 

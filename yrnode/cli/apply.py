@@ -38,6 +38,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rollout", action="store_true", help="then run yrnode rollout")
     add_traffic_options(parser)
     parser.add_argument(
+        "--filter",
+        action="store_true",
+        help="turn on the port filter in a cluster from 0.7.0 or earlier; the ranks and the cache need a rollout",
+    )
+    parser.add_argument(
         "--local",
         action="store_true",
         help="only on this node, while it is stopped: for addresses, ports and other keys of etcd",
@@ -60,8 +65,9 @@ def run(args: argparse.Namespace) -> int:
     if args.secure and not args.local:
         local = "or stop all nodes, and run on each: yrnode apply --local --secure"
         raise UsageError(f"yrnode apply: --secure needs a stop of the cluster; run {SECURE_COMMAND}, {local}")
-    if args.local and args.rollout:
-        raise UsageError("yrnode apply: --rollout needs a running yrnode, and --local a stopped one")
+    if args.local and (args.rollout or args.filter):
+        option = "--rollout" if args.rollout else "--filter"
+        raise UsageError(f"yrnode apply: {option} needs a running yrnode, and --local a stopped one")
     if read_traffic_options(args) != TrafficCheckOptions() and not args.rollout:
         raise UsageError("yrnode apply: --traffic-check and --traffic-timeout need --rollout")
     if args.local:
@@ -70,7 +76,7 @@ def run(args: argparse.Namespace) -> int:
 
         # The node's own file may be older than the current revision.
         return apply_locally(args, **({} if args.secure and not args.file else _build_request(args)))
-    body = _build_request(args)
+    body = _build_request(args) | ({"filter": True} if args.filter else {})
     client = DaemonClient(locate_daemon(args, warn=False), APPLY_TIMEOUT_S)
     result: ComparedFileJson = client.post("/control/apply", {**body, "dry_run": True})
     rejected: dict[str, str] = {}

@@ -59,6 +59,7 @@ from yrnode.programs import host_checks as preflight
 from yrnode.programs import secret_files
 from yrnode.programs import specs as components
 from yrnode.programs.base.checks.mount import find_mount_point, ping_mount
+from yrnode.programs.base.preflight import port_filter
 from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.etcd.certificate_authority import prepare_own_certificates
 from yrnode.programs.known_secrets import KnownSecrets
@@ -200,6 +201,8 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         specs = components.build_specs(host)
         # Only the very first start fails for a service: later, the ranks must come back after a reboot.
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
+        # Only the cluster's revision shows whether it has the filter. The components then wait for that.
+        optional += [] if local.may_create_cluster else [port_filter.NAME]
         served = partial(has_served, renderer.state_dir, local.current.text)
         is_deployed = _awaits_deployment(local)
         find_served = partial(find_served_cluster, renderer.state_dir)

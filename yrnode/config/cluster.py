@@ -21,6 +21,7 @@ from yrnode.config.fields import (
     Port,
     PositiveDuration,
     Seq,
+    Subnet,
     require,
 )
 from yrnode.config.group import Group
@@ -111,7 +112,7 @@ class Programs(Model):
     keepalived: Argv = ("keepalived",)
     """For `router.address`. Also searched in /usr/sbin and /sbin."""
     nft: Argv = ("nft",)
-    """The command of nftables, for `router.address`. Also searched in /usr/sbin and /sbin."""
+    """The command of nftables, for the port filter and `router.address`. Also searched in /usr/sbin and /sbin."""
 
 
 class Restarts(Model):
@@ -141,17 +142,24 @@ class Restarts(Model):
 class Network(Model):
     """The network between the nodes."""
 
-    timeout: PositiveDuration = Field(default="45s", validate_default=True)
+    timeout: Annotated[PositiveDuration, Effect.NOW] = Field(default="45s", validate_default=True)
     """A node that does not respond for this time counts as lost, and its groups stop. A shorter interruption restarts
     no rank, but with replicas it may restart the node's worker. Should be less than
     `datasystem.node_dead_timeout`."""
-    check_addresses: bool = True
+    check_addresses: Annotated[bool, Effect.NOW] = True
     """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
     if nodes share a machine, or if the network answers ARP requests in their place."""
-    trusted: bool = False
+    trusted: Annotated[bool, Effect.NOW] = False
     """Set to true to state that every host and user in the network may run programs as root on all nodes. etcd then
     has no certificates unless `etcd.tls` names them, and yrnode does not warn of that. A change that adds or removes
     the certificates needs a stop of the cluster."""
+    filter: Annotated[bool, Effect.CUSTOM] = True
+    """Whether [the port filter](../explanation/security.md#the-port-filter) keeps other hosts from the inner ports of
+    the ranks and the cache. It needs root and nftables. It takes effect with a rollout, and false removes it at once.
+    When left out, a cluster from 0.7.0 or earlier has none until `yrnode apply --filter`."""
+    allow: Annotated[Seq[Subnet], Effect.NOW] = ()
+    """Further hosts that may use the inner ports, as addresses or subnets of IPv4 or IPv6, such as
+    `[10.0.1.5, 10.0.2.0/24]`. The nodes, an external etcd and the master of a KV pool need no entry."""
 
 
 class CheckSettings(Model):
@@ -233,8 +241,8 @@ class Cluster(Model):
     """Spare nodes, and when one replaces a lost node."""
     restarts: Annotated[Restarts, Effect.NOW] = Restarts()
     """Restarts after failures."""
-    network: Annotated[Network, Effect.NOW] = Network()
-    """Interruptions of the network, and duplicate addresses."""
+    network: Network = Network()
+    """Interruptions of the network, duplicate addresses, and the port filter."""
     checks: Annotated[dict[_CheckName, CheckSettings], Effect.NOW] = Field(default={})
     """Settings of health checks, by kind of component and name, such as rank.canary."""
     warn_only: Annotated[Seq[str], Effect.NOW] = ()

@@ -176,6 +176,16 @@ def _check_address(value: str) -> str:
     return value
 
 
+def _check_subnet(value: str) -> str:
+    try:
+        interface = ipaddress.ip_interface(value)
+    except ValueError:
+        raise ValueError(f'"{value}" is not an address or subnet; use one such as 10.0.0.5 or 10.0.0.0/24') from None
+    if int(interface.ip) != int(interface.network.network_address):
+        raise ValueError(f"{value} is ambiguous; use the host {interface.ip}, or the subnet {interface.network}")
+    return value
+
+
 def _check_spellings(value: object) -> object:
     if isinstance(value, dict):
         seen: set[str] = set()
@@ -229,6 +239,7 @@ Argv = Annotated[
 ]
 ModelRef = Annotated[str, AfterValidator(_check_model), ValueKind.MODEL]
 Address = Annotated[str, AfterValidator(_check_address), WithJsonSchema({"type": "string", "format": "ipv4"})]
+Subnet = Annotated[str, AfterValidator(_check_subnet)]
 EnvName = Annotated[str, require(_VARIABLE.fullmatch, '"{}" is not a valid variable name; use letters, digits and _')]
 Text = Annotated[str, BeforeValidator(to_text), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 _OwnEnvName = Annotated[

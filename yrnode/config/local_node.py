@@ -3,6 +3,7 @@
 import contextlib
 import os
 from collections.abc import Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 
 from yrnode.config.characters import describe_character, find_misleading_character
@@ -29,6 +30,21 @@ def list_interfaces() -> dict[str, tuple[str, ...]]:
         nic = label.partition(":")[0]
         found[nic] = found.get(nic, ()) + tuple(e.address for e in entries if e.family == socket.AF_INET)
     return found
+
+
+def list_own_addresses() -> list[str]:
+    """Return the addresses from which this host may connect to another one, those of IPv4 first.
+
+    An interface with only a link-local address is left out, because each container adds one.
+    """
+    import psutil
+
+    found: set[IPv4Address | IPv6Address] = set()
+    for entries in psutil.net_if_addrs().values():
+        own = [ip_address(e.address.partition("%")[0]) for e in entries if e.family.name in ("AF_INET", "AF_INET6")]
+        if any(each.version == 4 or not each.is_link_local for each in own):
+            found.update(each for each in own if not each.is_loopback)
+    return [str(each) for each in sorted(found, key=lambda each: (each.version, int(each)))]
 
 
 def identify_node(cluster: Cluster, name: str | None = None, *, prefer_saved: bool = False) -> str:

@@ -16,6 +16,8 @@ CONTROL_SOCKET = "yrnode.sock"
 """The control socket's name in run_dir."""
 GENERATED_KEY_FILE = "generated-api-key"
 """The name in state_dir of the file from which the operator takes that key."""
+PORT_FILTER_FILE = "port-filter.json"
+"""The name in state_dir of the addresses that the port filter allows."""
 INSTALL_DIR = Path("/usr/lib/yrnode")
 """Where the packages and `yrnode deploy` install yrnode. Each version has a directory in `venvs`, and `venv` links to
 one."""

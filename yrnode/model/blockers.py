@@ -62,6 +62,7 @@ PROTECTIVE = {
     "certificates": "a certificate is unusable, has expired, is not valid yet, or belongs to another node or CA",
     "rank keys": "an API key that was meant to be set is empty, is lost, or does not reach the ranks",
     "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
+    "port filter": "a node that has never had it cannot install it, and the file lacks `network.filter: false`",
     "writable programs": "every user can change a program that root runs",
 }
 """The checks that protect data or security, and so always block."""

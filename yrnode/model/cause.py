@@ -112,6 +112,8 @@ class Reason(OpenEnum):
     WRONG_DATASYSTEM = "wrong-datasystem"  # the installed release does not fit yrnode's flags, or the other nodes
     ETCD_MEMBERS_REJECTED = "etcd-members-rejected"  # they refuse the connections between them
     UNREADABLE_KEYS = "unreadable-keys"  # a file of the named keys is damaged, and is not repaired yet
+    PORT_FILTER = "port-filter"  # it cannot be installed, was removed, or does not recognize a process
+    DROPPED_CONNECTIONS = "dropped-connections"  # the port filter has kept another host from an inner port
 
 
 COUNTED_REASONS = frozenset(
@@ -154,6 +156,7 @@ HOST_PROBLEMS = frozenset(
         Reason.INSUFFICIENT_MEMORY,
         Reason.LEFTOVERS,
         Reason.DISK_FULL,
+        Reason.PORT_FILTER,
         Reason.INTERNAL_ERROR,
     }
 )

@@ -137,6 +137,8 @@ class NodeRegistration:
     """What starts this daemon on its host. Empty if it cannot find that out."""
     relay_keys: Name = ""
     """The digest of the named keys that its relay accepts. Empty without a relay, or while that is unknown."""
+    addresses: tuple[Name, ...] = ()
+    """Those of all its network interfaces, for the port filter of the other nodes."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "start_command")

@@ -60,6 +60,8 @@ class RenderedRevision:
     """Every host in the network can write to etcd, and the file does not state that this is intended."""
     is_entry_open: bool = False
     """The router's entry is open to lock out no client, and the file does not state that this is intended."""
+    has_open_ports: bool = False
+    """The inner ports have no filter, and the file does not state that this is intended."""
     has_bare_proxy: bool = False
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
@@ -75,6 +77,7 @@ class RenderedRevision:
     has_certificates: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""
     is_secured: bool = False
+    is_filtered: bool = False
     error: str = ""
     """Why the targets that use the scripts of `env_from` cannot start from it here."""
     spares: SpareSettings = field(default_factory=SpareSettings)

@@ -39,6 +39,8 @@ class Revision:
     `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0.
     `is_secured`: the cluster has certificates for etcd and keys for the worker by default. It is true in the first
     revision of a cluster that 0.7.0 or later creates, or from `--secure` on. Every later revision inherits it.
+    `is_filtered`: `network.filter` is true by default. That holds in a cluster that 0.8.0 or later creates, and from
+    the first revision with the filter on.
     `generated_key`: the API key of the ranks that have none. A first start generates it, or `apply` for a cluster
     with named keys. Every later revision inherits it too.
     `key_digests`: by group, the digest of its API keys, which is empty if it has none. A node adds the groups whose
@@ -56,6 +58,7 @@ class Revision:
     guards_entry: bool = False
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
     is_secured: bool = False
+    is_filtered: bool = False
     generated_key: Name = field(default="", repr=False)
     key_digests: Mapping[Name, Name] | None = field(default=None, hash=False)
     replaced_keys: Mapping[Name, Name] = field(default_factory=dict, hash=False)
@@ -139,6 +142,8 @@ class CurrentRevision:
     hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
     """A copy for the same nodes."""
     is_secured: bool = False
+    """A copy for the same nodes."""
+    is_filtered: bool = False
     """A copy for the same nodes."""
     key_digests: Mapping[Name, Name] = field(default_factory=dict, hash=False)
     """A copy for the same nodes."""

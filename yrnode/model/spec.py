@@ -172,6 +172,10 @@ class ComponentSpec:
     compile_dir: Path | None = None
     url: str = ""
     account: Account | None = None
+    has_inner_ports: bool = False
+    """Its revision has the port filter, and only the cluster may connect to it."""
+    filter_group: int | None = None
+    """The group ID by which the filter recognizes its processes. None if yrnode cannot give it one."""
     clients: tuple[int, ...] = ()
     private_key: Path | None = None
     access_log_dir: Path | None = None

@@ -156,6 +156,10 @@ def _execute(
     options: dict[str, Any] = {"cwd": spec.working_dir, "env": build_environment(spec, record)}
     if spec.account is not None:
         options |= {"user": spec.account.uid, "group": spec.account.gid, "extra_groups": spec.account.groups}
+    if spec.filter_group is not None:
+        # The usual group gives access to the NPUs and the weights.
+        usual = (spec.account.gid, *spec.account.groups) if spec.account else (os.getegid(), *os.getgroups())
+        options |= {"group": spec.filter_group, "extra_groups": list(dict.fromkeys(usual))}
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if spec.needs_many_files and soft != hard:
         # After the start, another user's limit needs a capability that containers lack. This call takes no lock.

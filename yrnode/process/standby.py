@@ -210,7 +210,7 @@ def _compute_digests(rank: ComponentSpec) -> dict[str, str]:
     settings = {
         "program": rank.program,
         "environment": (sorted(rank.env.items()), sorted(rank.files.items())),
-        "user": rank.account,
+        "user": (rank.account, rank.filter_group) if rank.filter_group else rank.account,
         "limits": (read_text("/proc/self/limits"), read_text("/proc/self/cgroup")),
     }
     return {key: hashlib.sha256(ascii(value).encode()).hexdigest() for key, value in settings.items()}

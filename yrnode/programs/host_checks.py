@@ -15,6 +15,7 @@ from yrnode.programs.base.preflight import (
     file_systems,
     network,
     peer_api,
+    port_filter,
     ports,
     programs,
 )
@@ -68,6 +69,8 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
         programs.NAME: _check_programs,
         "clock": clock_sync.check_clock_sync,
     },
+    Stage.LAUNCH: {port_filter.NAME: port_filter.check_installation},
+    Stage.FULL: {port_filter.NAME: port_filter.check_inner_ports},
     Stage.RESTART: {"network": network.check_network},
     Stage.QUICK: {
         "OOM killer": check_group_kill,

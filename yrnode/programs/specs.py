@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.fields import EnvSource
 from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import find_interface
+from yrnode.config.port_filter import list_etcd_hosts
 from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.lock import is_node_locked
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs import health_checks
+from yrnode.programs.base.filter_rules import add_filter_group
 from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
@@ -107,10 +109,20 @@ def build_specs(host: Host, programs: Sequence[Program] = (), *, with_dormant: b
     """
     cluster = host.cluster
     health_checks.reject_unknown_checks(cluster)
-    specs = [spec for program in programs or PROGRAMS.values() for spec in program.build_specs(host)]
+    specs = [
+        add_filter_group(host, spec) if program.has_inner_ports(cluster, spec) else spec
+        for program in programs or PROGRAMS.values()
+        for spec in program.build_specs(host)
+    ]
     return [
         health_checks.apply_check_settings(cluster, spec) for spec in specs if with_dormant or not spec.is_dormant
     ]
+
+
+def list_external_hosts(cluster: Cluster, specs: Iterable[ComponentSpec]) -> set[str]:
+    """Return the hosts of the services that these components use, which the port filter allows. Blocks."""
+    used = (host for spec in specs for host in PROGRAMS[spec.kind].list_external_hosts(spec))
+    return {*list_etcd_hosts(cluster), *used}
 
 
 def list_output_files(spec: ComponentSpec) -> list[Path]:

@@ -61,6 +61,7 @@ class RevisionStore:
             guards_entry=revision.guards_entry,
             hash_seeds=revision.hash_seeds,
             is_secured=revision.is_secured,
+            is_filtered=revision.is_filtered,
             key_digests=revision.key_digests or {},
             generated_key=revision.generated_key if with_key and not with_text else "",
         )

@@ -9,6 +9,7 @@ from typing import Any
 
 from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.load import ClusterFile, build_cluster_file
+from yrnode.config.port_filter import leave_unfiltered
 from yrnode.config.renamed_keys import RENAMED_KEYS
 from yrnode.config.yaml import Document, KeyPath, parse_yaml
 from yrnode.model.errors import UsageError
@@ -25,6 +26,8 @@ def parse_revision_text(revision: Revision, name: str, base: Path) -> ClusterFil
     found = build_cluster_file(document, revision.text, base, stored_reading=revision.reading)
     if revision.is_secured:
         found = replace(found, cluster=secure_cluster(found.cluster, base))
+    if not revision.is_filtered:
+        found = replace(found, cluster=leave_unfiltered(found.cluster))
     router = found.cluster.router
     if router is None or not router.is_guarded_by_default:
         return found

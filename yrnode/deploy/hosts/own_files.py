@@ -12,7 +12,7 @@ from yrnode.config.datasystem import RELEASE
 from yrnode.config.deploy import PROGRAMS, name_release_link
 from yrnode.config.etcd import CA, CERT, CERTS_DIR, KEY
 from yrnode.config.layout import get_node_directories
-from yrnode.config.paths import GENERATED_KEY_FILE, INSTALL_DIR, PROGRAMS_DIR
+from yrnode.config.paths import GENERATED_KEY_FILE, INSTALL_DIR, PORT_FILTER_FILE, PROGRAMS_DIR
 from yrnode.deploy.agent import undo
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.layout import KEEPALIVED, name_service
@@ -28,6 +28,7 @@ _STATE_FILES = (
     "named-keys.copy",
     CACHE_KEYS_FILE,
     GENERATED_KEY_FILE,
+    PORT_FILTER_FILE,
     saved_keys.FILE,
 )
 _DIGEST = "[0-9a-f]{12}"

@@ -123,6 +123,10 @@ NOTICES_ZH = {
     "unapplied": "{nodes} 上的集群文件已修改，但尚未应用；请在相应节点上查看差异。",
     "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
     "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.guard 并上线。",
+    "open-ports": (
+        "任何主机都能访问 rank 和缓存的内部端口，这些端口没有鉴权；"
+        "请通过滚动更新将其关闭，或将 network.filter 设为 false。"
+    ),
     "bare-proxy": (
         "未启用中继：请求包含多个提示词、KV 传输失败或被重计算调度器抢占时，该请求会失败；"
         "请让该命令改用 127.0.0.1 的其他端口，并将其设为 router.relay.router_port。"

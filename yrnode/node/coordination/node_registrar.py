@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
 
 from yrnode.model.availability import Downtime
@@ -114,6 +115,11 @@ class NodeRegistrar:
             self.registration = replace(self.registration, relay_keys=digest)
             self.publish()
 
+    def publish_addresses(self, addresses: tuple[str, ...]) -> None:
+        if addresses != self.registration.addresses:
+            self.registration = replace(self.registration, addresses=addresses)
+            self.publish()
+
     def publish_escalation(self, report: EscalationReport) -> None:
         if report != self.registration.ladder:
             self.registration = replace(self.registration, ladder=report)
@@ -162,9 +168,9 @@ class NodeRegistrar:
     async def _claim_name(self) -> None:
         """Write the key when another machine has released it, or when it was deleted or overwritten."""
         stored = self.node_state.cluster.nodes.get(self.node_state.node_name)
-        # Restarts and `yrnode keys` depend on these parts, so a failed write is repeated.
-        own = self.registration
-        is_outdated = stored is not None and (stored.ladder, stored.relay_keys) != (own.ladder, own.relay_keys)
+        # Restarts, `yrnode keys` and the port filter depend on these parts, so a failed write is repeated.
+        get_parts = attrgetter("ladder", "relay_keys", "addresses")
+        is_outdated = stored is not None and get_parts(stored) != get_parts(self.registration)
         # If the answer to a write was lost, the key exists, but its `create_revision` is not known.
         if self.lease.is_alive and (not self.is_registered or self._create_revision < 0 or is_outdated):
             await self._update_key()

@@ -77,6 +77,7 @@ class ApplyRequest:
     number: Annotated[Count, Doc("the previous revision to apply again")] = 0
     compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
     dry_run: Annotated[bool, Doc("only compare the file with the current revision")] = False
+    filter: Annotated[bool, Doc("turn on the port filter in a cluster that has run without it")] = False
 
 
 async def apply_revision(
@@ -97,13 +98,16 @@ async def apply_revision(
         applied_by = f"{requester.user} on {state.node_name}"
         number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time())
-        revision = replace(revision, is_secured=current.revision.is_secured)
+        is_filtered = request.filter or current.passes_on_filter
+        revision = replace(revision, is_secured=current.revision.is_secured, is_filtered=is_filtered)
         revision = replace(revision, generated_key=current.revision.generated_key)
         known = await list_revisions(sync)
         renderer = sync.library.renderer
         sources = [earlier] if earlier else [*known, current.revision]
         revision = await asyncio.to_thread(renderer.interpret_text, revision, sources, request.file)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        if request.filter and not new.cluster.network.filter:
+            raise UsageError(f"{request.file}: network.filter is false; remove that key to use --filter")
         named_keys = state.named_keys or NamedKeys()
         new = new if named_keys.by_hash else drop_generated_key(new, current)
         new = await asyncio.to_thread(evaluate_scripts, renderer, new, present)
@@ -117,6 +121,7 @@ async def apply_revision(
         new = await asyncio.to_thread(add_key_digests, renderer, new, before, key_watch.collect_sources())
         with_text = is_etcd_trusted(new.cluster) or not new.revision.generated_key
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
+        has_other_values |= new.cluster.network.filter != current.cluster.network.filter
         has_other_values |= bool(list_rekeyed_groups(before.revision, new.revision))
         if has_other_values:
             _reject_mixed_versions(snapshot, new.cluster)

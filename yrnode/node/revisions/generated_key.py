@@ -8,10 +8,8 @@ import secrets
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.config.arguments import merge_node_args
-from yrnode.config.cluster import Cluster
-from yrnode.config.layout import is_loopback, list_etcd_nodes
 from yrnode.config.paths import GENERATED_KEY_FILE
+from yrnode.config.port_filter import listens_beyond_loopback
 from yrnode.model.errors import UsageError
 from yrnode.node.key_files import NAMED_KEYS_FILE
 from yrnode.node.revisions.security import had_first_format
@@ -26,11 +24,10 @@ def generate_first_key(local: LocalConfig) -> LocalConfig:
     The nodes of an existing cluster have its revision, which replaces this one before any rank starts.
     """
     cluster, renderer = local.cluster, local.renderer
-    first_node = next(iter((*list_etcd_nodes(cluster), *cluster.nodes)))
-    if local.saved.current or renderer.node != first_node or had_first_format(renderer.state_dir):
+    if not local.may_create_cluster or had_first_format(renderer.state_dir):
         return local
     has_named_keys = os.path.lexists(renderer.state_dir / NAMED_KEYS_FILE)
-    if not has_named_keys and not (cluster.generate_api_key and _listens_beyond_loopback(cluster)):
+    if not has_named_keys and not (cluster.generate_api_key and listens_beyond_loopback(cluster)):
         return local
     loaded = renderer.load_revision(local.current, cluster)
     # Beside a group with a key, one without it is refused.
@@ -40,13 +37,6 @@ def generate_first_key(local: LocalConfig) -> LocalConfig:
         return local
     key = _read_restored_key(renderer.state_dir / GENERATED_KEY_FILE) or f"sk-{secrets.token_hex(24)}"
     return replace(local, current=replace(local.current, generated_key=key), cluster=cluster.with_generated_key(key))
-
-
-def _listens_beyond_loopback(cluster: Cluster) -> bool:
-    hosts: list[object] = [node.address for node in cluster.nodes.values()]
-    hosts += (merge_node_args(group, node).get("host") for group in cluster.groups.values() for node in group.ranks)
-    hosts += [cluster.router.relay_host, cluster.router.address] if cluster.router else []
-    return not all(host == "localhost" or is_loopback(str(host)) for host in hosts if host)
 
 
 def _read_restored_key(file: Path) -> str:

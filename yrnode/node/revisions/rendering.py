@@ -16,6 +16,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import GENERATED_KEY_FILE
+from yrnode.config.port_filter import is_left_unfiltered
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.stored_values import assign_hash_seeds, assign_key_digests
@@ -52,6 +53,11 @@ class LoadedRevision:
     own_keys: tuple[tuple[str, ...], ...] = field(default=(), repr=False)
     source_keys: Mapping[str, str] = field(default_factory=dict)
     file_times: Mapping[Path, int] = field(default_factory=dict)
+
+    @property
+    def passes_on_filter(self) -> bool:
+        """`Revision.is_filtered` of the next revision."""
+        return self.revision.is_filtered or self.cluster.network.filter
 
     @property
     def uses_generated_key(self) -> bool:
@@ -243,6 +249,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),
         is_entry_open=bool(cluster.router and cluster.router.is_left_open),
+        has_open_ports=is_left_unfiltered(cluster),
         has_bare_proxy=has_bare_proxy(cluster),
         key_digests=loaded.revision.key_digests or {},
         lacking_keys=loaded.lacking_keys,
@@ -250,6 +257,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         shares_prefix_cache=cluster.share_prefix_cache,
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         is_secured=cluster.is_secured,
+        is_filtered=loaded.revision.is_filtered,
         error=loaded.error,
         spares=build_spare_settings(cluster),
         image=cluster.deploy.image or "",

@@ -162,7 +162,8 @@ class RevisionSync:
         loaded, unavailable = await self._load_needed(needed | {chosen})
         # The first revision may be this node's file too, if it has started before the others.
         is_first = get_number(chosen) == 1 and self.node_state.cluster.current_id == chosen
-        is_guessed = before.is_provisional or (is_first and library.current.revision.is_secured)
+        has_marks = library.current.revision.is_secured or library.current.revision.is_filtered
+        is_guessed = before.is_provisional or (is_first and has_marks)
         if is_guessed and chosen == before.current and chosen in loaded:
             revision = self._copy_defaults(loaded[chosen].revision)
             if revision != loaded[chosen].revision:
@@ -224,7 +225,7 @@ class RevisionSync:
         return revision
 
     def _copy_defaults(self, revision: Revision) -> Revision:
-        """Copy `guards_entry`, `is_secured` and the digests of the API keys from the current revision.
+        """Copy `guards_entry`, `is_secured`, `is_filtered` and the digests of the API keys from the current revision.
 
         This node's own file does not show with which defaults and keys the cluster has run.
         """
@@ -234,7 +235,10 @@ class RevisionSync:
         is_secured = own.revision.is_secured if uses_default_tls(own.cluster) else source.is_secured
         if source.id == revision.id and source.key_digests:
             revision = replace(revision, key_digests=source.key_digests).add_key_digests(revision.key_digests)
-        return replace(revision, guards_entry=source.guards_entry, is_secured=is_secured)
+        # A node with an empty disk may have taken the cluster for a new one. The running processes lack the filter.
+        has_run_without = revision.id == own.revision.id and not own.revision.is_filtered
+        is_filtered = source.is_filtered and (self.node_state.revisions.is_provisional or not has_run_without)
+        return replace(revision, guards_entry=source.guards_entry, is_secured=is_secured, is_filtered=is_filtered)
 
     async def _save_revisions_of_file(self) -> None:
         """Save the stored revisions that have the same text as the current one.

@@ -1,4 +1,4 @@
-"""Give a cluster file what every revision of the node inherits: `is_secured` and `generated_key`. The calls block."""
+"""Give a cluster file what every revision of the node inherits: its marks, and `generated_key`. The calls block."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import DefaultTls
 from yrnode.config.etcd_security import secure_cluster
 from yrnode.config.load import ClusterFile
+from yrnode.config.port_filter import leave_unfiltered
 from yrnode.node.revisions.files import RevisionFiles
 
 JOIN_VARIABLE = "YRNODE_JOIN_WITHOUT_TLS"
@@ -25,11 +26,13 @@ def keep_security(found: ClusterFile, state_dir: Path) -> ClusterFile:
     with contextlib.suppress(PermissionError):
         saved = files.load_state()
         if current := files.load_text(saved.current):
+            if not current.is_filtered:
+                found = replace(found, cluster=leave_unfiltered(found.cluster))
             # The certificates are beside the daemon's file, and `found` may be a draft in another directory.
             secured = secure_cluster(found.cluster, Path(saved.file).parent if saved.file else base)
             return replace(found, cluster=secured) if current.is_secured else found
         if had_first_format(state_dir):
-            return found
+            return replace(found, cluster=leave_unfiltered(found.cluster))
     secured = secure_cluster(found.cluster, base)
     # If a revision is damaged, or only root may read it, the certificates show how the node has run.
     return (

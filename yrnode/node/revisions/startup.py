@@ -16,7 +16,7 @@ from yrnode.compat.migration.revision_text import parse_revision_text
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
 from yrnode.config.fixed_keys import merge_current_keys
-from yrnode.config.layout import get_node_directories
+from yrnode.config.layout import get_node_directories, list_etcd_nodes
 from yrnode.config.load import ClusterFile, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, read_image_stage, read_own_image
@@ -55,9 +55,15 @@ class LocalConfig:
         """Whether no component here waits for a rollout. Otherwise the current revision may be a faulty one."""
         return set(self.saved.installed.values()) <= {self.current.id}
 
+    @property
+    def may_create_cluster(self) -> bool:
+        """Whether its file may become the first revision. Any other node with an empty disk gets that from etcd."""
+        first_node = next(iter((*list_etcd_nodes(self.cluster), *self.cluster.nodes)))
+        return not self.saved.current and self.renderer.node == first_node
+
     def leave_open(self) -> LocalConfig:
         """Return the configuration of a first start for a cluster that is not secured."""
-        current = replace(self.current, is_secured=False)
+        current = replace(self.current, is_secured=False, is_filtered=False)
         return replace(self, current=current, cluster=self.renderer.parse_file(current, self.renderer.file).cluster)
 
 
@@ -90,6 +96,7 @@ def find_local_config(
         router = found.cluster.router
         guards_entry = router is None or not router.is_left_open
         first = replace(first, guards_entry=guards_entry, is_secured=found.cluster.is_secured)
+        first = replace(first, is_filtered=not had_first_format(renderer.state_dir))
         return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
@@ -104,8 +111,9 @@ def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
     saved = _find_saved_revision(found.text, state_dir)
     if saved is None:
         return found
-    # That mark belongs to the cluster, and not to a text (`keep_security`).
-    return parse_revision_text(replace(saved, is_secured=False), str(found.path), found.path.absolute().parent)
+    # These marks belong to the cluster, and not to a text (`keep_security`).
+    unmarked = replace(saved, is_secured=False, is_filtered=True)
+    return parse_revision_text(unmarked, str(found.path), found.path.absolute().parent)
 
 
 def _find_saved_revision(text: str, state_dir: Path) -> Revision | None:

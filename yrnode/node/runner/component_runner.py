@@ -40,7 +40,7 @@ from yrnode.model.succession import Succession
 from yrnode.node import background
 from yrnode.node.runner.kept_port import KeptPort
 from yrnode.node.runner.prober import Prober
-from yrnode.node.runner.start_preparation import prepare_start
+from yrnode.node.runner.start_preparation import InstallFilter, prepare_start
 from yrnode.node.runner.successor import Successor
 from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts, routers, successors
@@ -82,6 +82,8 @@ class RunnerContext:
     """Finds a waiting process that can become the next instance."""
     report_succession: Callable[[ComponentView], None] = lambda _: None
     """Called when a successor serves or has failed."""
+    install_filter: InstallFilter = lambda _: asyncio.sleep(0)
+    """Called before each start. Returns why the component must wait for the port filter, if it must."""
     check_offsets: Iterator[float] = field(default_factory=spread_offsets)
 
 
@@ -133,6 +135,7 @@ class ComponentRunner:
                     self.hooks,
                     self._count_removed,
                     self._port,
+                    self._context.install_filter,
                 )
                 self._run_in_background("clean-up", prepare)
             case ComponentOperation.START:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
@@ -23,6 +24,8 @@ from yrnode.util.timing import Backoff
 MIN_CLEANUP_DELAY_S = 0.2
 MAX_CLEANUP_DELAY_S = 5.0
 
+InstallFilter = Callable[[ComponentSpec], Awaitable[Cause | None]]
+
 
 async def prepare_start(
     name: str,
@@ -31,6 +34,7 @@ async def prepare_start(
     hooks: LifecycleHooks,
     count_removed: CountRemoved,
     port: KeptPort,
+    install_filter: InstallFilter,
 ) -> None:
     """Wait for the conditions of every start, and those of the hooks. Only a configuration error ends the waiting."""
 
@@ -50,6 +54,7 @@ async def prepare_start(
         StartCondition(lambda: _find_disk_problem(state.components[name].spec, owner)),
         StartCondition(remove_leftovers, MAX_CLEANUP_DELAY_S),
         *hooks.list_start_conditions(),
+        StartCondition(lambda: install_filter(state.components[name].spec), MAX_CLEANUP_DELAY_S),
         StartCondition(lambda: asyncio.to_thread(prepare_files)),
     )
     for condition in conditions:

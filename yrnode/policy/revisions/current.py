@@ -25,13 +25,13 @@ def choose_current(facts: Facts) -> str:
 
 
 def _has_wrong_mark(facts: Facts) -> bool:
-    """Whether a node with an empty disk has taken this cluster for a new one, and stored its file as secured."""
+    """Whether a node with an empty disk has taken this cluster for a new one, and stored its file as such."""
     revisions = facts.revisions
     stored = facts.cluster.current_revision
-    if stored is None or not stored.is_secured or get_number(stored.id) != 1 or revisions.is_provisional:
-        return False
     own = revisions.rendered.get(revisions.current)
-    return own is not None and not own.is_secured
+    if stored is None or own is None or get_number(stored.id) != 1 or revisions.is_provisional:
+        return False
+    return (stored.is_secured and not own.is_secured) or (stored.is_filtered and not own.is_filtered)
 
 
 def should_make_current(chosen: str, revisions: RevisionView, *, is_stored: bool) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from yrnode.config.cluster import CheckSettings
+from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.process.cleanup.inventory import InventoryScope
@@ -65,6 +65,10 @@ class Program:
     explain_exit: Callable[[UnexpectedExit], Cause]
     checks: tuple[CheckDescription, ...] = ()
     """All that its components can have, on any node."""
+    has_inner_ports: Callable[[Cluster, ComponentSpec], bool] = lambda *_: False
+    """Whether a component belongs behind the port filter. Its rollout then needs `select_filter_setting`."""
+    list_external_hosts: Callable[[ComponentSpec], Iterable[str]] = lambda _: ()
+    """The names or addresses of services that a component uses, and that may connect to it. Blocks."""
     list_log_dirs: Callable[[ComponentSpec], list[Path]] = lambda _: []
     """Directories with logs that a component writes and rotates itself."""
     list_newest_logs: Callable[[ComponentSpec], list[Path]] = lambda _: []

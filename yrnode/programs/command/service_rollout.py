@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
+from yrnode.config.port_filter import has_inner_ports, select_filter_setting
 from yrnode.config.service import Service
 from yrnode.model.layout import name_service
 from yrnode.model.lifecycle import Tier
@@ -14,10 +15,14 @@ from yrnode.programs.base.rollout_rules import RolloutRules, TargetSettings
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
     """Describe the services as rollout targets. A part of a group changes with that group."""
     services = cluster.services.items()
-    return {name_service(key): _describe_service(key, service) for key, service in services if not service.part_of}
+    return {
+        name_service(key): _describe_service(cluster, key, service)
+        for key, service in services
+        if not service.part_of
+    }
 
 
-def _describe_service(key: str, service: Service) -> TargetSettings:
+def _describe_service(cluster: Cluster, key: str, service: Service) -> TargetSettings:
     target = RolloutTarget(
         tier=Tier.SERVICE,
         component_nodes={name_service(key): service.nodes},
@@ -27,8 +32,9 @@ def _describe_service(key: str, service: Service) -> TargetSettings:
         needed_by=service.needed_by,
     )
     values = dump_for_digest(service)
+    settings = {f"services.{key}": values, **(select_filter_setting(cluster) if has_inner_ports(service) else {})}
     # Its process on one node does not depend on the other nodes.
-    return TargetSettings(target, {f"services.{key}": values}, resolved={f"services.{key}": values | {"nodes": None}})
+    return TargetSettings(target, settings, resolved={f"services.{key}": values | {"nodes": None}})
 
 
 ROLLOUT = RolloutRules(_describe_targets)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.layout import get_coordinator_address
+from yrnode.config.port_filter import select_filter_setting
 from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
@@ -24,6 +25,7 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
         "bin.dscli": cluster.bin.dscli,
         "nodes": {node: {"address": cluster.nodes[node].address} for node in nodes},
         "users of the workers' sockets": sorted({group.user for group in cluster.groups.values() if group.user}),
+        **select_filter_setting(cluster),
     }
     if version := cluster.datasystem.version:
         values["datasystem.version"] = version

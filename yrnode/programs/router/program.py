@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from http import HTTPStatus
 
+from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.layout import ROUTER
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import HttpCheck
@@ -104,12 +106,20 @@ CHECKS = (
         configure=lambda check, _: schedule_prompts(check, PROBE_TIMEOUT_S),
     ),
 )
+
+
+def _has_inner_ports(cluster: Cluster, spec: ComponentSpec) -> bool:
+    """Only the layerwise proxy listens on the network behind its relay, because decode calls it."""
+    return spec.name == ROUTER and cluster.router is not None and cluster.router.kind == "layerwise-proxy"
+
+
 PROGRAM = Program(
     kind="router",
     build_specs=_build_specs,
     rollout=ROLLOUT,
     explain_exit=explain_by_last_message,
     checks=CHECKS,
+    has_inner_ports=_has_inner_ports,
     create_hooks=_RouterHooks,
     list_executables=host_checks.list_executables,
     list_host_checks=host_checks.list_checks,

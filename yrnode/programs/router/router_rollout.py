@@ -12,6 +12,7 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
+from yrnode.config.port_filter import select_filter_setting
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
 from yrnode.config.stored_values import select_replaced_keys
@@ -95,7 +96,11 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
     programs: dict[str, Settings] = {
         "relay": {HANDOFF_SETTING: True} if router.hands_off else {},
         "ascend-proxy": {"bin.python": cluster.bin.python},
-        "layerwise-proxy": {"bin.python": cluster.bin.python, "backends of the router": _list_backends(cluster)},
+        "layerwise-proxy": {
+            "bin.python": cluster.bin.python,
+            "backends of the router": _list_backends(cluster),
+            **select_filter_setting(cluster),
+        },
         "vllm-router": {"bin.vllm_router": cluster.bin.vllm_router, **_select_gateway(cluster, router)},
     }
     heads = [(group, layout.get_head_node(group)) for group in groups.values()]

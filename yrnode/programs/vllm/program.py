@@ -8,6 +8,7 @@ from yrnode.programs.datasystem.worker_logs import list_client_logs
 from yrnode.programs.vllm.checks.descriptions import CHECKS
 from yrnode.programs.vllm.lifecycle.hooks import RankHooks
 from yrnode.programs.vllm.preflight import host_checks
+from yrnode.programs.vllm.preflight.pool_files import list_pool_hosts
 from yrnode.programs.vllm.rank_rollout import ROLLOUT
 from yrnode.programs.vllm.spec import rank_spec
 from yrnode.programs.vllm.spec.misplaced_variables import describe_ignored_variables
@@ -18,6 +19,8 @@ PROGRAM = Program(
     rollout=ROLLOUT,
     explain_exit=rank_spec.explain_exit,
     checks=CHECKS,
+    has_inner_ports=lambda *_: True,
+    list_external_hosts=list_pool_hosts,
     list_client_logs=list_client_logs,
     list_executables=host_checks.list_executables,
     list_host_checks=host_checks.list_checks,

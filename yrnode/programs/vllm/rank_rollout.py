@@ -8,6 +8,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import CircuitBreaker
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.peers import find_peer
+from yrnode.config.port_filter import select_filter_setting
 from yrnode.config.served_models import collect_api_keys
 from yrnode.config.stored_values import select_replaced_keys
 from yrnode.model.flag_check import FlagCheck
@@ -22,10 +23,11 @@ from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
-    return {name: _describe_group(cluster, name) for name in cluster.groups}
+    shared = select_filter_setting(cluster)
+    return {name: _describe_group(cluster, name, shared) for name in cluster.groups}
 
 
-def _describe_group(cluster: Cluster, name: str) -> TargetSettings:
+def _describe_group(cluster: Cluster, name: str, shared: Settings) -> TargetSettings:
     servers = layout.list_group_servers(name, cluster.groups[name])
     parts = layout.list_group_services(cluster, name).items()
     services = {name_service(key, name): service.nodes for key, service in parts}
@@ -35,7 +37,7 @@ def _describe_group(cluster: Cluster, name: str) -> TargetSettings:
         state_place=StatePlace.GROUP_RECORD,
         uses_scripts=True,
     )
-    values = _select_group(cluster, name)
+    values = {**_select_group(cluster, name), **shared}
     return TargetSettings(target, values, resolved=_resolve_group(cluster, name, values))
 
 

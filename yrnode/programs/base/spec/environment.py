@@ -140,6 +140,11 @@ def find_program(argv: tuple[str, ...], caller_env: Mapping[str, str]) -> tuple[
         return argv
 
 
+def add_system_dirs(env: Mapping[str, str]) -> dict[str, str]:
+    """Add the directories of programs such as nft to PATH. That of a service manager or of sudo may lack them."""
+    return {**env, "PATH": f"{env.get('PATH', '/usr/bin:/bin')}:/usr/sbin:/sbin"}
+
+
 def prepend_program_dir(env: dict[str, str], argv: Sequence[str]) -> dict[str, str]:
     """Put the program's directory in front of PATH, as in an activated virtual environment."""
     directory = os.path.dirname(argv[0])

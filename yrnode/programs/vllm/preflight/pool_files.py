@@ -23,6 +23,7 @@ from yrnode.config.kv_pools import (
     PoolFile,
 )
 from yrnode.config.layout import list_node_services
+from yrnode.config.port_filter import has_filter
 from yrnode.config.ports import list_node_ports
 from yrnode.config.yaml import format_key_path
 from yrnode.model.layout import SERVICE, name_service
@@ -48,6 +49,14 @@ def read_pool_files(paths: Iterable[str]) -> dict[str, PoolFile]:
     return files
 
 
+def list_pool_hosts(spec: ComponentSpec) -> list[str]:
+    """Return the hosts of the masters that a rank or a provider of memory uses."""
+    named = (spec.env.get(MASTER_VARIABLE), kv_pools.parse_mooncake_flags(spec.argv).get("master_server_address"))
+    masters = [kv_pools.parse_endpoint(text) for text in named if text]
+    masters += (file.master for file in read_pool_files(kv_pools.list_pool_files([spec.env])).values())
+    return [master.host for master in masters if master and not master.is_loopback]
+
+
 def check_pool_files(context: PreflightContext) -> list[Finding]:
     found: list[Finding] = []
     for rank in context.select_specs("rank"):
@@ -61,10 +70,12 @@ def check_pool_files(context: PreflightContext) -> list[Finding]:
 
 
 def check_pool_access(context: PreflightContext) -> list[Finding]:
-    """Warn that a pool has no access keys, unless the cluster file trusts the network."""
+    """Warn that a pool has no access keys, unless it is behind the port filter or the file trusts the network."""
+    cluster = context.host.cluster
     connectors = (read_rank_setup(rank).connectors for rank in context.select_specs("rank"))
     pools = sorted({pool for each in connectors for pool in kv_pools.list_used_pools(each)})
-    if not pools or context.host.cluster.network.trusted:
+    pools = [pool for pool in pools if not (has_filter(cluster) and _list_master_places(cluster, pool))]
+    if not pools or cluster.network.trusted:
         return []
     message = f"every host can read and change the blocks in {' and '.join(pools)}: it has no access keys"
     return [Finding.warning(ACCESS, message, advice="let a firewall keep other hosts from the pool's ports")]

@@ -23,6 +23,7 @@ from concurrent.futures import wait
 from pathlib import Path
 from urllib.parse import unquote
 
+from yrnode.config.port_filter import FILTER_GROUPS
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table
 from yrnode.process.paths import list_directory, make_passable, open_regular
@@ -236,7 +237,8 @@ def find_unusable(top: Path, spec: ComponentSpec, min_free_bytes: int = MIN_FREE
 
 def _is_shared(path: Path, *, may_be_sticky: bool) -> bool:
     info = path.stat()
-    is_writable = info.st_mode & (stat.S_IWOTH | (stat.S_IWGRP if info.st_gid not in (0, os.getegid()) else 0))
+    is_own_group = info.st_gid in (0, os.getegid()) or info.st_gid in FILTER_GROUPS
+    is_writable = info.st_mode & (stat.S_IWOTH | (0 if is_own_group else stat.S_IWGRP))
     is_sticky = may_be_sticky and info.st_mode & stat.S_ISVTX
     return path.lstat().st_uid not in (0, os.geteuid()) or bool(is_writable and not is_sticky)
 
