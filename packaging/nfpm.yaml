@@ -15,6 +15,9 @@ description: |
   continually, and restarts what has failed.
 depends:
   - python3
+# For the port filter. Not required, so that an offline host can upgrade, and a cluster can do without the filter.
+recommends:
+  - nftables
 contents:
   # The Python packages that yrnode needs, for each version of Python, so that the installation needs no network.
   - {src: "${STAGE}/wheelhouse/", dst: /usr/lib/yrnode/wheelhouse, type: tree}

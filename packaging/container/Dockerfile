@@ -14,6 +14,12 @@ FROM ${BASE}
 # For an existing cluster, name its release, because they cannot be mixed. Python 3.10 and glibc 2.34 get 0.8.1.
 ARG DATASYSTEM="openyuanrong-datasystem>=0.8.1,!=0.9.*,<=0.10.1"
 RUN python3 -m pip install --no-cache-dir "${DATASYSTEM}"
+# For the port filter. vllm-ascend has images of Ubuntu and of openEuler.
+RUN if command -v apt-get; then \
+        apt-get update && apt-get install -y --no-install-recommends nftables && rm -rf /var/lib/apt/lists/*; \
+    else \
+        dnf install -y nftables && dnf clean all; \
+    fi
 COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/etcdutl /usr/local/bin/
 # A separate virtual environment, so that vLLM's packages do not change.
 COPY pyproject.toml README.md LICENSE /opt/yrnode-source/

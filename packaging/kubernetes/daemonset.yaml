@@ -66,8 +66,9 @@ spec:
             - name: YRNODE_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext:
-            # numactl and the driver bind memory to NUMA nodes, and pin it.
-            capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_PTRACE]}
+            # numactl and the driver bind memory to NUMA nodes, and pin it. The port filter needs the last two.
+            # It also keeps other pods from the inner ports, unless network.allow has their addresses.
+            capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_PTRACE, NET_ADMIN]}
           resources:
             limits:
               huawei.com/Ascend910: 16      # the name in `kubectl describe node`

@@ -77,7 +77,7 @@ spec:
               - name: YRNODE_NODE
                 valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             securityContext:
-              capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_PTRACE]}
+              capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_PTRACE, NET_ADMIN]}
             resources:
               limits:
                 huawei.com/Ascend910: 8
