@@ -12,6 +12,8 @@ from tests.node.revisions.two_revisions import TwoRevisions, load
 from yrnode import __version__
 from yrnode.config.declarations import walk_keys
 from yrnode.config.layout import get_startup_settings
+from yrnode.config.port_filter import leave_unfiltered
+from yrnode.deploy.hosts.connected_hosts import is_filtered
 from yrnode.deploy.on_host.inspection import (
     InspectionRequest,
     UsedRevision,
@@ -37,9 +39,10 @@ ADOPT = "let the systemd unit yrnode manage the running container"
 RESTART = "restart only the daemon for api.listen"
 
 
-def observe_site(edits, history=({},), **of_each_node):
+def observe_site(edits, history=({},), *, has_filter=True, **of_each_node):
     """Nodes a, b and c serve the last revision of `history`. The file has `edits`."""
     revisions = [load(number, BASE, each).revision for number, each in enumerate(history, 1)]
+    revisions = [replace(revision, is_filtered=has_filter) for revision in revisions]
     text = load(1, BASE, edits).revision.text
     cluster = parse_for_host(text)
     used = compare_with_history(text, revisions[-1], revisions)
@@ -73,6 +76,41 @@ def observe_site(edits, history=({},), **of_each_node):
 def test_the_steps_of_a_node(edits, observed, steps):
     plan = build_plan(observe_site(edits, **observed), is_unattended=True)
     assert (plan.steps["a"], plan.has_work) == (steps, bool(steps or edits))
+
+
+@pytest.mark.parametrize(
+    ("edits", "has_option", "changed_keys"),
+    [
+        ({}, False, []),
+        ({SEED: 1}, False, [SEED]),
+        ({}, True, ["network.filter"]),
+        ({"network.filter": True}, False, ["network.filter"]),
+        ({"datasystem.version": "0.10.1"}, False, ["datasystem.version", "network.filter"]),
+    ],
+)
+def test_when_a_cluster_without_the_port_filter_gets_it(edits, has_option, changed_keys):
+    site = observe_site(edits, has_filter=False)
+    plan = build_plan(
+        site if has_option else replace(site, cluster=leave_unfiltered(site.cluster)), is_unattended=True
+    )
+    assert sorted(change["key"] for change in plan.changes) == changed_keys
+    assert plan.has_work == bool(changed_keys)
+    assert plan.apply_options == (("--filter",) if "network.filter" in changed_keys else ())
+
+
+@pytest.mark.parametrize(
+    ("of_nodes", "expected"),
+    [
+        pytest.param([], True, id="a new cluster"),
+        pytest.param([(1, {}, False)], False, id="an upgraded one"),
+        pytest.param([(1, {}, False), (2, {}, True)], True, id="a node has missed the filter"),
+        pytest.param([(1, {}, True), (1, {}, False)], False, id="a node with an empty disk has guessed"),
+        pytest.param([(2, {"datasystem.version": "0.10.1"}, False)], True, id="moved to datasystem 0.10"),
+    ],
+)
+def test_the_latest_revision_shows_whether_the_cluster_has_the_port_filter(of_nodes, expected):
+    revisions = [replace(load(number, edits).revision, is_filtered=mark) for number, edits, mark in of_nodes]
+    assert is_filtered([None, *revisions]) == expected
 
 
 def test_a_new_node_starts_after_the_file_is_applied():

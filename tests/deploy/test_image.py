@@ -15,6 +15,7 @@ from tests.support.images import (
 )
 from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import MODEL
+from yrnode.config.port_filter import get_node_groups, get_table_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
 ENTRY_POINT = r'ENTRYPOINT ["sh", "-c", "export OF_ENTRY=$RELEASE; exec \"$@\"", "--"]'
@@ -44,11 +45,24 @@ def test_a_container_of_the_previous_release_keeps_its_options(site):
     build_image(host, "entry:1", ENTRY_POINT)
     site.write_file({"router": REMOVED})
     flags = [f"--image={IMAGE}", *(f"--container-option={word}" for word in (*LIMITS, "-v", "/templates:/t:ro"))]
+    host.sh("mv /usr/local/bin/nft /root/nft")
     site.deploy(*flags, program=build_release(LAST_RELEASE) / "yrnode")
     host.sh("podman exec yrnode sh -c 'echo mine >/patch'")
     before = host.pids()
     assert "upgrade yrnode 0.7.0" in site.deploy(*flags)
     assert (host.pids(), host.status()["config"]["images"]) == (before, {"npu1": IMAGE})
+    with site.unchanged():
+        assert "to close them: yrnode deploy --filter" in (output := site.deploy(*flags))
+        assert "the hosts have this file and this yrnode" in output
+        assert "nftables on the host, or set network.filter to false" in site.deploy(*flags, "--filter", code=1)
+
+    host.sh("mv /root/nft /usr/sbin/nft")
+    assert "network.filter" in site.deploy(*flags, "--filter")
+    rank = host.pids()["rank/on-npu1/0"]
+    group = host.run("podman", "exec", "yrnode", "sed", "-n", "s/^Gid://p", f"/proc/{rank}/status").split()[0]
+    assert int(group) in get_node_groups("prod", "npu1")
+    assert get_table_name("prod", "npu1") in host.run("nft", "list", "tables")
+    assert (host.pids()["etcd"], list_containers(host)) == (before["etcd"], {"yrnode": f"{IMAGE} true always"})
 
     first_file = site.read_file()
     site.change({"deploy": {"image": "entry:1"}, "groups.on-npu1.model": "/models/next"})

@@ -10,6 +10,7 @@ from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, LIMITS, add_podman, needs_podman
 from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import WITH_ETCD
+from yrnode.config.port_filter import get_table_name
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 BESIDE_OURS = ("/etc/yrnode", "/usr/lib/yrnode", "/var/lib/yrnode", "/var/lib/yrnode/etcd", "/var/log/yrnode")
@@ -34,6 +35,7 @@ def test_the_hosts_are_as_before(site):
         "stop yrnode and all its components",
         "disable yrnode.service",
         "remove the nftables table yrnode_10_77_0_100",
+        f"remove the nftables table {get_table_name('prod', 'npu1')}",
         "remove the user yrnode-etcd",
     }
 

@@ -147,6 +147,8 @@ def test_an_edited_file_with_a_new_host_repairs_an_interrupted_upgrade(site):
     assert PREVIOUS_RELEASE in refused.stderr
 
     third = site.add_host()
+    # The cluster has run without the port filter.
+    third.run("rm", "/usr/local/bin/nft")
     site.change({"nodes.npu3.address": netns.address(2), "groups.on-npu3": {"ranks": {"npu3": 1}, "model": MODEL}})
     assert site.complete(site.deploy(WITH_ETCD)) == 4
     assert list_versions([first, second, third]) == [__version__] * 3

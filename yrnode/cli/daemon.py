@@ -157,7 +157,7 @@ def _require_certificates(local: LocalConfig) -> LocalConfig:
 def _joins_open_cluster(local: LocalConfig) -> bool:
     cluster, node = local.cluster, local.renderer.node
     # `deploy` has read the mark on the other hosts, and would have brought certificates.
-    is_deployed = INSTALL_DIR.is_dir() and is_lease_held()
+    is_deployed = _is_deployment_at_work()
     # An earlier daemon was allowed to join, and has ended before it could save a revision.
     is_running = is_node_running(components.create_host(cluster, node, os.environ, scripts=()))
     return is_deployed or is_running or may_join_without_tls(os.environ)
@@ -202,7 +202,8 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         # Only the very first start fails for a service: later, the ranks must come back after a reboot.
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
         # Only the cluster's revision shows whether it has the filter. The components then wait for that.
-        optional += [] if local.may_create_cluster else [port_filter.NAME]
+        # `deploy` has read it on the other hosts, and has checked this one.
+        optional += [] if local.may_create_cluster and not _is_deployment_at_work() else [port_filter.NAME]
         served = partial(has_served, renderer.state_dir, local.current.text)
         is_deployed = _awaits_deployment(local)
         find_served = partial(find_served_cluster, renderer.state_dir)
@@ -219,7 +220,11 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
 
 def _awaits_deployment(local: LocalConfig) -> bool:
     """Return whether `deploy` restarts this node. It has checked its file here, and applies it only afterwards."""
-    return bool(local.saved.current) and INSTALL_DIR.is_dir() and is_lease_held()
+    return bool(local.saved.current) and _is_deployment_at_work()
+
+
+def _is_deployment_at_work() -> bool:
+    return INSTALL_DIR.is_dir() and is_lease_held()
 
 
 @dataclass

@@ -54,6 +54,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="give a cluster from 0.6.0 or earlier certificates for etcd and keys for the cache; this stops it once",
     )
+    parser.add_argument(
+        "--filter",
+        action="store_true",
+        help="give a cluster from 0.7.0 or earlier the port filter, with a rolling update of the ranks and the cache",
+    )
     add_time_option(parser, "--timeout", "1h", "how long to wait until the cluster serves")
     add_traffic_options(parser)
     add_host_options(parser)
@@ -63,15 +68,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     if args.remove or args.purge:
-        if args.switch or args.secure:
-            raise UsageError(
-                f"deploy: {'--switch' if args.switch else '--secure'} cannot be combined with --remove or --purge"
-            )
+        if other := next((name for name in ("switch", "secure", "filter") if getattr(args, name)), ""):
+            raise UsageError(f"deploy: --{other} cannot be combined with --remove or --purge")
         return run_removal(args)
     file = read_file_to_run(args.file or args.config)
     if args.node is not None and list(file.cluster.nodes) != [args.node]:
         advice = "leave it out, or try a change on one group with yrnode apply and yrnode rollout GROUP"
         raise UsageError(f"deploy: --node needs --remove, because deploy always changes all hosts; {advice}")
+    if args.filter and not file.cluster.network.filter:
+        raise UsageError(f"{file.path}: network.filter is false; remove that key to use --filter")
     supplies = read_supplies(args, file.cluster.deploy)
     deployment = _deploy(args, file, supplies)
     if deployment.plan.stopped and not args.dry_run:
@@ -91,7 +96,7 @@ def _deploy(
     with contextlib.ExitStack() as connections:
         with _report_interruption(state):
             hosts = connections.enter_context(
-                connect_hosts(file, supplies, report, needs_all=False, secures=args.secure)
+                connect_hosts(file, supplies, report, needs_all=False, secures=args.secure, filters=args.filter)
             )
             warnings = _check_hosts(hosts, args, state)
             plan = plan_deployment(hosts, is_unattended=args.yes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -133,8 +134,11 @@ def _run_replacement(run: DeployRun) -> None:
 def apply_file(run: DeployRun) -> None:
     hosts, plan = run.hosts, run.plan
     run_on_all(hosts.nodes, lambda node: node.write_files(*list_key_scripts(hosts.cluster)))
-    if plan.replaced and not plan.is_stopped:
+    # A stopped cluster has got the file already, but only a daemon turns the port filter on.
+    if plan.replaced and (plan.adds_filter or not plan.is_stopped):
         _wait_for_etcd(run.members)
+        if plan.is_stopped:
+            plan = replace(plan, replaced=run.members[0].wait_for_daemon()["config"]["revision"])
         run_on_all(run.members[:1], lambda node: _apply_on_node(hosts, node, plan))
     run_on_all(hosts.nodes, lambda node: node.write_files(CLUSTER_FILE))
 
@@ -209,7 +213,7 @@ def _apply_on_node(hosts: ConnectedHosts, node: DeployedNode, plan: Plan) -> Non
         raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
     file = node.machine.put(hosts.file.path.name, hosts.file.text.encode())
     try:
-        node.run_yrnode("apply", file, "--yes")
+        node.run_yrnode("apply", file, *plan.apply_options, "--yes")
     except CommandFailed:
         # The revision is the current one although a node rejects it.
         rejecting = _report_new_revision(hosts, node, plan)

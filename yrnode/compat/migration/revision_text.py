@@ -46,7 +46,8 @@ def parse_former_text(text: str, name: str, base: Path) -> ClusterFile:
     errors = []
     for reading in reversed(READINGS):
         try:
-            return parse_revision_text(Revision(1, text, reading=reading, guards_entry=True), name, base)
+            revision = Revision(1, text, reading=reading, guards_entry=True, is_filtered=True)
+            return parse_revision_text(revision, name, base)
         except UsageError as error:
             errors.append(error)
     raise errors[0]

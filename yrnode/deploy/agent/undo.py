@@ -31,6 +31,7 @@ _NFTABLES = 10
 _GET_TABLE = _NFTABLES << 8 | 1
 _DELETE_TABLE = _NFTABLES << 8 | 2
 _TABLE_NAME = 1
+_FAMILIES = {"inet": 1, "ip": 2}
 
 
 def save_file(path: str) -> dict[str, Any] | None:
@@ -125,28 +126,28 @@ def revoke_access(user: str, *paths: str) -> None:
                 os.removexattr(path, _ACL)
 
 
-def has_table(name: str) -> bool:
+def has_table(family: str, name: str) -> bool:
     """Return whether this nftables table exists.
 
     The kernel is queried directly, because only the image may have had the program nft.
     """
     with contextlib.suppress(OSError):
-        return not _send_to_netfilter(_pack_table_message(_GET_TABLE, name))
+        return not _send_to_netfilter(_pack_table_message(_GET_TABLE, family, name))
     return False
 
 
-def delete_table(name: str) -> None:
+def delete_table(family: str, name: str) -> None:
     begin, end = (_pack_message(kind, _REQUEST, socket.AF_UNSPEC) for kind in (_BATCH_BEGIN, _BATCH_END))
-    error = _send_to_netfilter(begin + _pack_table_message(_DELETE_TABLE, name) + end)
+    error = _send_to_netfilter(begin + _pack_table_message(_DELETE_TABLE, family, name) + end)
     if error not in (0, errno.ENOENT):
         raise OSError(error, os.strerror(error), f"the nftables table {name}")
 
 
-def _pack_table_message(kind: int, name: str) -> bytes:
+def _pack_table_message(kind: int, family: str, name: str) -> bytes:
     value = name.encode() + b"\0"
     attribute = struct.pack("=HH", struct.calcsize("=HH") + len(value), _TABLE_NAME) + value
     padding = bytes(-len(attribute) % 4)
-    return _pack_message(kind, _REQUEST | _ACKNOWLEDGE, socket.AF_INET, attribute + padding)
+    return _pack_message(kind, _REQUEST | _ACKNOWLEDGE, _FAMILIES[family], attribute + padding)
 
 
 def _pack_message(kind: int, flags: int, family: int, attributes: bytes = b"") -> bytes:

@@ -47,7 +47,7 @@ DEFAULTS = {
 A runtime may reject both together.
 """
 CAPABILITIES = ("SYS_NICE", "IPC_LOCK", "SYS_PTRACE", "NET_ADMIN", "NET_RAW")
-"""The Linux capabilities that each container gets. The last two are for keepalived."""
+"""The Linux capabilities that each container gets. The last two are for the port filter and keepalived."""
 DEVICES_VARIABLE = "ASCEND_VISIBLE_DEVICES"
 """The variable by which Ascend Docker Runtime gives NPUs to a container.
 

@@ -17,6 +17,7 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR
+from yrnode.config.port_filter import leave_unfiltered
 from yrnode.deploy.hosts.datasystem import list_versions, observe_host, stage_datasystems
 from yrnode.deploy.hosts.datasystem_choice import DatasystemHost, choose_defaults
 from yrnode.deploy.hosts.files import SECRET, Certificates, File, list_named_files, read_named_files
@@ -25,7 +26,7 @@ from yrnode.deploy.hosts.health import find_dispensable_nodes, is_absent
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
 from yrnode.deploy.hosts.node import COMMAND, DeployedNode
 from yrnode.deploy.hosts.supported_versions import describe_unsupported
-from yrnode.deploy.on_host.inspection import parse_for_host, secure_for_host
+from yrnode.deploy.on_host.inspection import UsedRevision, parse_for_host, secure_for_host
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision, get_number
 from yrnode.model.text import shorten_names
@@ -116,10 +117,11 @@ def connect_hosts(
     *,
     needs_all: bool = True,
     secures: bool = False,
+    filters: bool = False,
 ) -> Iterator[ConnectedHosts]:
     """Connect to the hosts, lock them and stage yrnode there, for the duration of the block. Raises HostsFailed.
 
-    `secures`: the cluster is to be secured, also if it has run without that.
+    `secures`: the cluster is to be secured, also if it has run without that. `filters`: the same for the port filter.
     """
     cluster = parse_for_host(file.text, str(file.path))
     machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
@@ -129,8 +131,10 @@ def connect_hosts(
         revisions = run_on_all(connected, partial(_read_current_revision, cluster))
         if secures or is_secured(revisions.values()):
             cluster = secure_for_host(cluster)
+        has_mark = filters or is_filtered(revisions.values())
+        cluster = cluster if has_mark else leave_unfiltered(cluster)
         for node in nodes:
-            node.is_secured = cluster.is_secured
+            node.is_secured, node.is_filtered = cluster.is_secured, has_mark
         certificates = Certificates(cluster, file.path.absolute().parent / "ca", Path(scratch))
         hosts = ConnectedHosts(file, cluster, nodes, certificates, report, needs_all)
         if problems := hosts.leave_out(failures):
@@ -190,6 +194,17 @@ def is_secured(revisions: Iterable[Revision | None]) -> bool:
     """Return `Revision.is_secured` of the latest revision. Without any, the cluster is a new one."""
     latest = max(filter(None, revisions), key=lambda each: (each.number, not each.is_secured), default=None)
     return latest is None or latest.is_secured
+
+
+def is_filtered(revisions: Iterable[Revision | None]) -> bool:
+    """Return the `Revision.is_filtered` that the latest revision passes on. Without any, the cluster is a new one."""
+    latest = max(filter(None, revisions), key=lambda each: (each.number, not each.is_filtered), default=None)
+    if latest is None or latest.is_filtered:
+        return True
+    # The inspection reports a revision that cannot be read.
+    with contextlib.suppress(UsageError):
+        return UsedRevision.from_revision(latest).parse().network.filter
+    return False
 
 
 def _require_copies(hosts: ConnectedHosts, program: str, path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from yrnode.config.port_filter import FILTER_COMMAND
 from yrnode.deploy.hosts import lost_variables
 from yrnode.deploy.hosts.bundles import format_download_command
 from yrnode.deploy.hosts.fleet import format_by_node
@@ -15,6 +16,7 @@ from yrnode.model.blockers import name_flag_check
 from yrnode.model.errors import SeveralFailures
 from yrnode.model.grouping import group_pairs
 from yrnode.programs import node_differences
+from yrnode.programs.base.preflight import port_filter
 from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.programs.datasystem import preflight_client
 from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backend
@@ -75,6 +77,11 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
     if subject in _SOURCES and finding.was_searched:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
+        if finding.name == port_filter.NAME:
+            advice += ", or set network.filter to false if a firewall keeps other hosts from the nodes"
+    if finding.name == port_filter.NAME:
+        # Unlike `apply`, it also brings nft into the containers.
+        advice = advice.replace(FILTER_COMMAND, "yrnode deploy --filter")
     if subject in _OF_DATASYSTEM or (subject == "bin.dscli" and finding.was_searched):
         advice = machine.datasystem_problem or "set deploy.programs.dscli to a compatible datasystem wheel"
     if machine.container and subject in _OF_IMAGE:

@@ -37,12 +37,13 @@ from yrnode.programs.base.preflight.finding import DriverReport
 T = TypeVar("T")
 _FIND_PROGRAM = f"""
 IFS=:
-for directory in $PATH; do
+directories=$PATH:/usr/sbin:/sbin
+for directory in $directories; do
     file=$directory/$1
     if [ -f "$file" ] && [ -x "$file" ] && ! grep -qs {ETCD_WHEEL} "$file"; then echo "$file"; break; fi
 done
 """
-"""A shell script that prints the path of a program in PATH.
+"""A shell script that prints the path of a program in PATH, or in the system's directories, which sudo may leave out.
 
 It skips the etcd of the Python wheel, so an image that has only that one gets the host's too.
 """

@@ -97,6 +97,8 @@ class DeployedNode:
         self._own = get_node_directories(cluster, self.name)
         self.is_secured = False
         """Whether the cluster is secured after this deployment."""
+        self.is_filtered = True
+        """The cluster's `Revision.is_filtered` after this deployment."""
         self.has_systemd = False
         self.lacks_unit = False
         """Whether its container runs without the systemd unit, as after `docker start`."""
@@ -174,6 +176,7 @@ class DeployedNode:
             is_trial=is_trial,
             driver=machine.read_driver(),
             is_secured=self.is_secured,
+            is_filtered=self.is_filtered,
         )
 
     def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
@@ -229,8 +232,9 @@ class DeployedNode:
         revision = self.inspection.revision
         if revision is None or not differ_beyond_deploy(revision, request.text):
             return []
+        stored = replace(request, text=revision.text, is_stored=True, is_filtered=revision.is_filtered)
         try:
-            found = successor.call(inspect_node, replace(request, text=revision.text, is_stored=True)).findings
+            found = successor.call(inspect_node, stored).findings
             known = {finding.message for finding in self.inspection.findings}
             problems = [f.message for f in found if f.severity is Severity.BLOCKER and f.message not in known]
         except ProgramFailed as e:
@@ -244,7 +248,8 @@ class DeployedNode:
         if (revision := self.inspection.revision) is None:
             return None
         request = InspectionRequest(revision.text, self.name, {}, {}, bool(self.machine.container), is_quick=True)
-        return self.machine.call(inspect_node, replace(request, is_stored=True, is_secured=revision.is_secured))
+        request = replace(request, is_stored=True, is_secured=revision.is_secured, is_filtered=revision.is_filtered)
+        return self.machine.call(inspect_node, request)
 
     def read_version(self) -> str:
         """Return the yrnode version of the daemon, or else of the installed command. It is empty if there is none."""

@@ -22,6 +22,7 @@ from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
+from yrnode.config.port_filter import leave_unfiltered
 from yrnode.deploy.agent.agent import find_daemon
 from yrnode.deploy.on_host.environment import find_daemon_process, read_environment
 from yrnode.deploy.on_host.rank_paths import find_missing_paths
@@ -34,7 +35,7 @@ from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.security import keep_generated_key
 from yrnode.node.revisions.startup import find_local_config, keep_reading
 from yrnode.process.lock import LOCK_FILE, is_node_locked
-from yrnode.programs.base.preflight import ports
+from yrnode.programs.base.preflight import port_filter, ports
 from yrnode.programs.base.preflight.finding import DriverReport, Finding, Severity, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
@@ -69,6 +70,8 @@ class InspectionRequest:
     """Whether `text` is that of a revision, which may have keys that a new file must not have."""
     is_secured: bool = False
     """Whether the cluster is secured. A new host cannot know that."""
+    is_filtered: bool = True
+    """The cluster's `Revision.is_filtered`, for the same reason."""
 
 
 @dataclass(frozen=True)
@@ -80,12 +83,17 @@ class UsedRevision:
     reversal: Reversal = field(default_factory=Reversal)
     reading: str = RELAY_READING
     is_secured: bool = False
+    is_filtered: bool = False
+
+    @classmethod
+    def from_revision(cls, revision: Revision) -> UsedRevision:
+        marked = cls(revision.number, revision.text, is_secured=revision.is_secured, is_filtered=revision.is_filtered)
+        return replace(marked, reading=revision.reading)
 
     def parse(self) -> Cluster:
         """Return the cluster as the nodes run it. Raises UsageError."""
-        revision = Revision(
-            self.number, self.text, reading=self.reading, guards_entry=True, is_secured=self.is_secured
-        )
+        revision = Revision(self.number, self.text, reading=self.reading, guards_entry=True)
+        revision = replace(revision, is_secured=self.is_secured, is_filtered=self.is_filtered)
         return parse_revision_text(revision, f"revision {self.number}", _BASE).cluster
 
 
@@ -139,7 +147,8 @@ def differ_beyond_deploy(revision: UsedRevision, text: str) -> bool:
     if text == revision.text:
         return False
     running = replace(revision, is_secured=False).parse()
-    return running.model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
+    new = parse_for_host(text) if revision.is_filtered else leave_unfiltered(parse_for_host(text))
+    return running.model_dump(exclude={"deploy"}) != new.model_dump(exclude={"deploy"})
 
 
 def read_daemon_command(request: Path) -> list[str]:
@@ -166,6 +175,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         file.cluster if request.is_draft else keep_generated_key(keep_reading(file, state_dir).cluster, state_dir)
     )
     cluster = secure_for_host(cluster) if request.is_secured else cluster
+    cluster = cluster if request.is_filtered else leave_unfiltered(cluster)
     is_unmounted = request.is_in_image and not (cluster.restarts.compile_dir or state_dir).exists()
     daemon = find_daemon_process(state_dir, may_be_hidden=request.is_draft or request.is_beside_daemon)
     env = read_environment(daemon, request.is_in_image)
@@ -182,6 +192,9 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.
     findings += [*check_programs(list_executables(context.host)), *model_files.check_model_access(context)]
     findings += unused_copies
+    if os.geteuid() != 0:
+        # `init` may run without root, which only the test of the rules needs.
+        findings += (finding for finding in port_filter.check_installation(context) if finding.missing_key)
     if request.is_beside_daemon and not request.is_trial:
         # The node's own ranks use the NPUs.
         findings = [f for f in findings if (f.name, f.severity) != (npus.NAME, Severity.EXPECTED)]
@@ -257,9 +270,8 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
         with contextlib.suppress(UsageError):
             local = find_local_config(file, None)
             if is_node_locked(local.renderer.state_dir):
-                return UsedRevision(
-                    0, local.current.text, reading=local.current.reading, is_secured=request.is_secured
-                )
+                used = UsedRevision.from_revision(local.current)
+                return replace(used, number=0, is_secured=request.is_secured, is_filtered=request.is_filtered)
     return None
 
 
@@ -269,7 +281,7 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     `revisions` are all that the node has saved.
     """
     if text == current.text:
-        return UsedRevision(current.number, current.text, reading=current.reading, is_secured=current.is_secured)
+        return UsedRevision.from_revision(current)
     earlier = [revision for revision in revisions if revision.number < current.number]
     history = {current.number: parse_for_host(current.text, is_stored=True)}
     for revision in earlier:
@@ -279,7 +291,7 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     if copied := [revision.number for revision in earlier if revision.text == text]:
         # An exact copy is also stale if the later revisions have changed only comments.
         reversal = replace(reversal, equal_revision=max(copied))
-    return UsedRevision(current.number, current.text, reversal, current.reading, current.is_secured)
+    return replace(UsedRevision.from_revision(current), reversal=reversal)
 
 
 def check_listen_address(cluster: Cluster, node: str) -> list[Finding]:

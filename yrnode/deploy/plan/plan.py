@@ -51,6 +51,12 @@ class Plan:
     """The running nodes that stop to be secured. The rest of the plan is for the hosts as they are after that."""
     securing: list[str] = field(default_factory=list)
     """The lines on what the cluster gets, if it becomes a secured one."""
+    adds_filter: bool = False
+    """Whether the cluster has run without the port filter, and gets it."""
+
+    @property
+    def apply_options(self) -> tuple[str, ...]:
+        return ("--filter",) if self.adds_filter else ()
 
     @property
     def has_work(self) -> bool:
@@ -72,7 +78,7 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
         reversals = _describe_reversal(hosts, replaced, is_unattended=is_unattended)
         running = replaced.parse()
         reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped)
-        has_other_changes |= differ_beyond_deploy(replaced, hosts.text)
+        has_other_changes |= differ_beyond_deploy(replaced, hosts.text) or _adds_filter(hosts, replaced)
     replacement = plan_replacement(hosts, running, has_other_changes=has_other_changes)
     warnings = [*_list_warnings(hosts), *_warn_of_other_datasystem(running, hosts.cluster)]
     if replacement.rounds and has_other_changes:
@@ -97,6 +103,7 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
         replacement=replacement,
         stopped=stopped,
         securing=securing,
+        adds_filter=bool(replaced and _adds_filter(hosts, replaced)),
     )
 
 
@@ -128,7 +135,13 @@ def _find_replaced_revision(hosts: ObservedHosts) -> UsedRevision | None:
         return revision.number, revision.reversal.equal_revision, len(revision.reversal.undone_keys)
 
     latest = max((node.revision for node in hosts.nodes if node.revision), key=get_priority, default=None)
-    return latest if latest and (latest.text != hosts.text or _changes_key(hosts)) else None
+    if latest and (latest.text != hosts.text or _changes_key(hosts) or _adds_filter(hosts, latest)):
+        return latest
+    return None
+
+
+def _adds_filter(hosts: ObservedHosts, running: UsedRevision) -> bool:
+    return hosts.cluster.network.filter and not running.parse().network.filter
 
 
 def _changes_key(hosts: ObservedHosts) -> bool:

@@ -83,6 +83,6 @@ def _add_effects(hosts: ConnectedHosts, plan: Plan) -> Plan:
     if not ready or any(node.needs_upgrade for node in hosts.nodes):
         return plan
     file = ready[0].machine.put(hosts.file.path.name, hosts.file.text.encode())
-    compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
+    compared = json.loads(ready[0].run_yrnode("apply", file, *plan.apply_options, "--dry-run", "-o", "json"))
     warnings = [line.removeprefix(WARNING_MARK) for line in compared["warnings"] + compared["replacements"]]
     return replace(plan, changes=compared["changes"], warnings=[*plan.warnings, *warnings])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
+from yrnode.config import port_filter
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALLED_COMMAND
 from yrnode.deploy.agent import undo
@@ -45,7 +46,7 @@ class HostRemoval:
         yield from (f"disable {unit}" for unit in self._list_units())
         for _, name in stopping.list_containers(self.deployment):
             yield f"remove the container {name}, with all changes that were made in it"
-        yield from (f"remove the nftables table {table}" for table in self._list_tables())
+        yield from (f"remove the nftables table {table}" for _, table in self._list_tables())
         yield from (f"restore the previous {path}" for path in self._files.restored)
         record = [RECORD_FILE] if self._purge else []
         yield from (f"remove {text}" for text in format_paths({*self._files.removed, *self._files.emptied, *record}))
@@ -79,9 +80,12 @@ class HostRemoval:
                 units.remove(PODMAN_UNIT)
         return [unit for unit in sorted(units) if self._host.query("env", "systemctl", "is-enabled", unit)]
 
-    def _list_tables(self) -> list[str]:
+    def _list_tables(self) -> list[tuple[str, str]]:
+        """List the family and the name of the node's nftables tables that exist."""
         addresses = {c.router.address for c in self.deployment.clusters if c.router and c.router.address}
-        return [table for table in sorted(map(get_table_name, addresses)) if self._call(undo.has_table, table)]
+        tables = [("ip", get_table_name(address)) for address in sorted(addresses)]
+        tables.append(("inet", port_filter.get_table_name(self.deployment.clusters[0].cluster, self.name)))
+        return [table for table in tables if self._call(undo.has_table, *table)]
 
     def _list_users(self) -> list[str]:
         if not self._purge or self.deployment.package:
@@ -97,7 +101,7 @@ class HostRemoval:
         """Remove the node's nftables tables, files and users, and return warnings. Call this after `stop`."""
         record = self.deployment.record
         for table in self._list_tables():
-            self._call(undo.delete_table, table)
+            self._call(undo.delete_table, *table)
         self._remove_files()
         if UNIT in record.units:
             self._host.query("env", "systemctl", "daemon-reload")
