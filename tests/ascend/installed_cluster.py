@@ -10,6 +10,7 @@ from tests.support import netns
 from tests.support.ascend import RANK_ENV, ROOT
 from tests.support.ascend_cluster import READY_S, LabNode
 from tests.support.cluster_file import NO_KEY
+from tests.support.several_routers import find_programs
 from tests.support.waiting import scale
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
@@ -31,13 +32,14 @@ def install_checkout():
 
 
 def adapt_to_lab(cluster, directory, rank_env):
-    """Give the values of a cluster file certificates, and directories of its own to each node."""
+    """Give the values of a cluster file certificates and nft, and directories of its own to each node."""
     # It takes the place of CANN's scripts.
     script = directory / "set_env.sh"
     script.write_text("".join(f"export {name}={value}\n" for name, value in (RANK_ENV | rank_env).items()))
     cluster["env_from"] = [str(script)]
     issue_certificates(directory / "ca", {"all": [node["address"] for node in cluster["nodes"].values()]})
     cluster["etcd"]["tls"] = str(directory / "ca/all")
+    cluster.setdefault("bin", {})["nft"] = find_programs()["nft"]
     for name, node in cluster["nodes"].items():
         node |= {f"{kind}_dir": f"./{name}/{kind}" for kind in ("state", "run", "log")}
     return cluster | NO_KEY

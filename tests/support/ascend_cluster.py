@@ -10,8 +10,9 @@ import urllib.request
 
 from tests.support import netns
 from tests.support.ascend import RANK_ENV, AscendLab
-from tests.support.cluster_file import cluster_file, name_nodes
+from tests.support.cluster_file import REMOVED, cluster_file, name_nodes
 from tests.support.node import open_url
+from tests.support.several_routers import find_programs
 
 READY_S = 600.0
 """For a few ranks on two busy cores."""
@@ -27,14 +28,14 @@ def build_group(lab: AscendLab, ranks, *, model="glm5", args=None, **keys):
 
 
 def build_cluster_file(lab: AscendLab, groups, *, env=None, quick=True, cache=False, **keys):
-    """A cluster file for the nodes n0, n1, … that the groups name. `keys` are set at its top."""
+    """A file with the port filter, for the nodes n0, n1, … that the groups name. `keys` are set at its top."""
     nodes = {node for group in groups.values() for node in group["ranks"]}
     env = RANK_ENV | (lab.quick_env if quick else {}) | (env or {})
     file = cluster_file(len(nodes), cache=cache, at=netns.address, first=7000, groups=groups, env=env)
     if cache:
         # The starting ranks take the CPU from the workers.
         file = file.changed({"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"})
-    return file.changed({"bin.vllm": lab.vllm, **keys})
+    return file.changed({"bin.vllm": lab.vllm, "bin.nft": find_programs()["nft"], "network.filter": REMOVED, **keys})
 
 
 def build_prefill_decode_file(lab: AscendLab, **keys):
