@@ -86,6 +86,7 @@ SCENARIOS = {
         "node/test_accounts.py",
         "node/test_cache_keys.py::test_only_the_cluster_and_a_program_with_its_file_use_the_workers",
         "node/test_local_attacker.py",
+        "node/test_port_filter.py",
         "node/test_secrets.py",
         "relay/test_guarded_node.py::test_another_node_removes_its_rank_through_the_guard",
     ),

@@ -128,7 +128,7 @@ checks:
 spares: {nodes: [], after: 10m, at_most_every: 1h, automatic: true}
 notify: {language: zh, receivers: {ops: {kind: feishu, url_file: ops.url}}}
 restarts: {max_delay: 30s, group_max_delay: 5m, limit: 9}
-network: {timeout: 20s, check_addresses: false}
+network: {timeout: 20s, check_addresses: false, filter: true, allow: [10.0.1.5, "fd00::/64"]}
 api: {listen: 127.0.0.1:8470}
 state_dir: /var/lib/yrnode
 run_dir: run

@@ -5,6 +5,7 @@ import json
 import socket
 import subprocess
 import sys
+from functools import partial
 
 import psutil
 import pytest
@@ -12,9 +13,11 @@ import pytest
 from tests.support import netns
 from tests.support.cluster_file import REMOVED, cluster_file
 from tests.support.node import manage
-from tests.support.revisions import apply_changes
+from tests.support.releases import LAST_RELEASE
+from tests.support.revisions import apply_changes, run_command
 from tests.support.several_routers import find_programs
 from tests.support.waiting import scale
+from tests.upgrade.upgraded_node import UpgradedNode, list_pending
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 N0, N1, STRANGER = netns.address(0), netns.address(1), netns.address(9)
@@ -159,3 +162,30 @@ def test_only_a_first_start_needs_nftables(tmp_path):
         cluster.start()
         cluster.wait_ready()
         assert "is not installed" in n0.wait("the report", lambda: find_problem(n0, "port-filter"))
+
+
+class UpgradedNetNode(UpgradedNode, netns.NetNode):
+    pass
+
+
+def test_an_upgraded_cluster_gets_it_by_one_command():
+    # The service `own` becomes a part of the group, and its wrapper changes the group ID.
+    own = ["setpriv", "--regid=1", "--keep-groups", *create_file()["services"]["own"]["argv"]]
+    changes = {"services.own": {"argv": own, "nodes": ["n0"], "part_of": "serve", "check": f"tcp://{N0}:{OWN_PORT}"}}
+    file = create_file(**changes).for_earlier_release()
+    with manage(create_cluster(file, partial(UpgradedNetNode, LAST_RELEASE)), ready=True) as cluster:
+        n0 = cluster["n0"]
+        pids = cluster.pids()
+        for node in cluster.nodes.values():
+            node.upgrade()
+        n0.wait("one version", lambda: len(set(n0.status()["versions"]["nodes"].values())) == 1)
+        apply_changes(n0, {"restarts.max_delay": "77s"})
+        assert (list_pending(n0), cluster.pids(), run_nft(cluster, "n0", "list ruleset")) == ([], pids, "")
+        wait_until_open(cluster, "stranger", POOL_PORT)
+
+        run_command(n0, "apply", "--filter", "--rollout")
+        cluster.wait_ready()
+        assert [name for name, pid in cluster.pids().items() if pids[name] == pid] == ["n0 etcd"]
+        wait_until_open(cluster, "n1", POOL_PORT)
+        assert_closed(cluster)
+        assert "service/serve/own" in n0.wait("the report", lambda: find_problem(n0, "port-filter"))

@@ -25,6 +25,7 @@ from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.named_key import NamedKeys
 from yrnode.model.redaction import find_secret_values
+from yrnode.model.rendered import RenderedRevision
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
@@ -251,10 +252,18 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     revision = replace(revision, scripts_changed_in=edited_in)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
     try:
-        renderer.render_revision(new, new)
+        rendered = renderer.render_revision(new, new)
     except ValueError as e:
         raise UsageError(f"{file}: {e}") from None
+    # A move to datasystem 0.10 by `bin.dscli` shows only in the installed program.
+    before = library.node_state.revisions.rendered[current.revision.id]
+    if not revision.is_filtered and _uses_coordinator(rendered) and not _uses_coordinator(before):
+        return _prepare_revision(library, replace(revision, is_filtered=True), file)
     return new
+
+
+def _uses_coordinator(rendered: RenderedRevision) -> bool:
+    return any(spec.uses_coordinator for spec in rendered.specs)
 
 
 def _reject_mixed_versions(snapshot: Snapshot, new: Cluster) -> None:

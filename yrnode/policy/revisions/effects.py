@@ -50,7 +50,8 @@ def describe_effects(changes: Sequence[ConfigChange], compared: str, facts: Fact
     for change in (*changes, *derived.values()):
         targets = [rollouts[position] for position in sorted(affected.find(change.key))]
         rollout = f"needs a rollout of {', '.join(targets)}" if targets else ""
-        restarts = "; ".join(filter(None, (rollout, workers.get(change.key))))
+        opens = "the inner ports open now" if (change.key, change.new_value) == ("network.filter", False) else ""
+        restarts = "; ".join(filter(None, (rollout, workers.get(change.key), opens)))
         effect = restarts or _describe_other(change, compared, facts)
         effects.append((change, effect or "changes no running process"))
     return effects
