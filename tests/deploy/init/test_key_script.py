@@ -79,10 +79,14 @@ def test_git_takes_neither_the_key_nor_the_ca(tmp_path, own_patterns):
     (directory / "ca").mkdir()
     (directory / "ca/ca.key").touch()
     # As `certs` and `deploy` do beside a file that `init` has not written.
-    issue_certificates(directory / "other/ca", {"all": ["10.0.0.1"]})
+    issue_certificates(directory / "other/ca", {"all/certs": ["10.0.0.1"], "n0/certs": ["10.0.0.1"]})
+    own_files = ["ca/notes", "other/ca/all/notes", "other/ca/web.crt", "other/ca/web/ca.crt"]
+    for name in own_files:
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).touch()
     subprocess.run(["git", "init", "-q"], cwd=directory, check=True)
     added = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=directory, text=True)
-    assert added.split() == [".gitignore", "cluster.yaml"]
+    assert added.split() == sorted([".gitignore", "cluster.yaml", "other/ca/.gitignore", *own_files])
 
 
 @pytest.mark.parametrize("sources", ["", "env_from: [/dev/null]\n", "env_from:\n  - /dev/null\n  - A: echo a\n"])

@@ -13,6 +13,7 @@ from yrnode.deploy.hosts.files import KEY_SCRIPT_SUFFIX, SECRET
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
+from yrnode.programs.etcd.certificate_authority import IGNORED_FILES
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE, list_rank_keys
 from yrnode.util.git_ignore import IGNORE_FILE, ignore_in_git
 
@@ -43,8 +44,7 @@ def add_key(text: str, file: Path) -> tuple[str, str]:
 def keep_secrets_out_of_git(file: Path) -> None:
     """Let git ignore the CA and the key's script beside the cluster file. Raises UsageError."""
     try:
-        for pattern in ("/ca/", f"*{KEY_SCRIPT_SUFFIX}"):
-            ignore_in_git(file.parent, pattern)
+        ignore_in_git(file.parent, [*(f"/ca{pattern}" for pattern in IGNORED_FILES), f"*{KEY_SCRIPT_SUFFIX}"])
     except OSError as e:
         raise UsageError(f"{file.parent / IGNORE_FILE} cannot be written: {e.strerror}") from None
 

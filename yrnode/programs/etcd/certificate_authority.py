@@ -15,6 +15,8 @@ from yrnode.util.synced_files import create_directory, replace_file
 CA_KEY = "ca.key"
 SHARED = "all"
 """The directory of the shared files in that of the CA. No node can have this name."""
+IGNORED_FILES = (f"/{CA_KEY}", f"/{CA}", *(f"/*/*/{name}" for name in (KEY, CERT, CA)))
+"""Patterns of git for yrnode's files in the directory of the CA, which may also hold the operator's own."""
 
 
 def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -> None:
@@ -33,7 +35,7 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
     ca_dir = ca_dir.absolute()
     create_directory(ca_dir, 0o700)
     ca_key = read_or_create_key(ca_dir / CA_KEY)
-    ignore_in_git(ca_dir, "*")
+    ignore_in_git(ca_dir, IGNORED_FILES)
     authority = sign_authority(ca_key)
     _write_certificate(ca_dir / CA, authority)
     for name, addresses in directories.items():
