@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from yrnode.config.cluster import Cluster
@@ -13,7 +13,7 @@ from yrnode.config.router import CLOSING
 from yrnode.config.stored_values import assign_key_digests
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.named_key import NamedKeys
-from yrnode.model.revision import Revision
+from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.node.revisions.file_keys import compare_keys
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
@@ -52,6 +52,22 @@ def evaluate_scripts(renderer: Renderer, new: LoadedRevision, current: LoadedRev
     if scripts[0] == scripts[1]:
         return replace(new, engine_env=current.engine_env, error=current.error)
     return renderer.load_revision(new.revision, new.cluster)
+
+
+def merge_applied_keys(
+    current: LoadedRevision, added: Mapping[str, str] | None, stored: CurrentRevision | None, sources: SourceKeys
+) -> LoadedRevision:
+    """Return the current revision with the digests that other nodes have `added` to it.
+
+    A group that one node runs without a key counts as open once all sources have one, so that it is rolled out.
+    """
+    revision = current.revision.add_key_digests(added)
+    of_first_node = stored.key_digests if stored and stored.id == revision.id else {}
+    recorded = (*(current.revision.key_digests or {}).items(), *of_first_node.items())
+    opened = {name: "" for name, digest in recorded if not digest and name in sources and all(sources[name].values())}
+    if opened:
+        revision = replace(revision, key_digests={**(revision.key_digests or {}), **opened})
+    return replace(current, revision=revision)
 
 
 def add_key_digests(

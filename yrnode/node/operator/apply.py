@@ -37,6 +37,7 @@ from yrnode.node.operator.api_keys import (
     keep_closed,
     list_key_warnings,
     list_rekeyed_groups,
+    merge_applied_keys,
 )
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.operator.hash_seeds import add_hash_seeds
@@ -116,10 +117,10 @@ async def apply_revision(
             new = await asyncio.to_thread(
                 keep_closed, new, current, named_keys, request.file, is_rollback=bool(earlier)
             )
-        # Another node may have added the digests of groups whose keys this one does not know.
         digests = next(each.key_digests for each in known if each.id == current.revision.id)
-        before = replace(current, revision=current.revision.add_key_digests(digests))
-        new = await asyncio.to_thread(add_key_digests, renderer, new, before, key_watch.collect_sources())
+        key_sources = key_watch.collect_sources()
+        before = merge_applied_keys(current, digests, snapshot.cluster.current_revision, key_sources)
+        new = await asyncio.to_thread(add_key_digests, renderer, new, before, key_sources)
         with_text = is_etcd_trusted(new.cluster) or not new.revision.generated_key
         has_other_values = _get_meaning(new.revision) != _get_meaning(current.revision)
         has_other_values |= new.cluster.network.filter != current.cluster.network.filter
