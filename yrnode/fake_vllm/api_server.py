@@ -13,19 +13,25 @@ import socket
 import ssl
 import uuid
 from collections.abc import Callable
-from importlib import import_module
-from types import ModuleType
 
 from aiohttp import web
 from prometheus_client import Counter
 
 from yrnode.fake_vllm.completions import BadRequest, Completions
-from yrnode.fake_vllm.exchanges import EXCHANGE, RESUMPTION, FakeExchanges, Handler
+from yrnode.fake_vllm.exchanges import EXCHANGE, FakeExchanges, Handler
 from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.frontend import EngineDeadError, Frontend
 from yrnode.fake_vllm.link import Link, Message
 from yrnode.fake_vllm.metrics_page import MetricsPage
-from yrnode.fake_vllm.options import HAS_SCALE_DOWN, RELEASE, VERSION, VllmOptions
+from yrnode.fake_vllm.options import (
+    HAS_SCALE_DOWN,
+    RELEASE,
+    RESUMPTION,
+    VERSION,
+    VllmOptions,
+    list_api_keys,
+    load_key_gate,
+)
 from yrnode.fake_vllm.other_tasks import OtherTasks
 from yrnode.fake_vllm.process_titles import write_access_line, write_log_record
 from yrnode.fake_vllm.replies import build_error_body
@@ -50,10 +56,7 @@ class VllmApiServer:
         self._idle = asyncio.Event()
         self._ended = asyncio.Event()
         self._idle.set()
-        api_keys = [key for key in self._options.api_key or [os.environ.get("VLLM_API_KEY")] if key]
-        if api_keys and (gate := _load_key_gate()):
-            api_keys = gate.choose_keys(api_keys)
-        self._credentials = {f"Bearer {key}" for key in api_keys}
+        self._credentials = {f"Bearer {key}" for key in list_api_keys(self._options)}
         self._app = web.Application(middlewares=[self._count_response, self._guard_request], client_max_size=1 << 28)
         add_get = self._app.router.add_get
         add_post = self._app.router.add_post
@@ -284,13 +287,7 @@ def _find_instruction_problem(body: Message) -> str | None:
 
 
 @functools.cache
-def _load_key_gate() -> ModuleType | None:
-    with contextlib.suppress(ImportError):
-        return import_module(f"{RESUMPTION}.key_gate")
-    return None
-
-
 def _needs_key(method: str, path: str) -> bool:
     """Apply the rule of yrnode's plug-in if the rank has it, and otherwise that of vLLM."""
-    gate = _load_key_gate()
+    gate = load_key_gate()
     return not gate.is_open(method, path) if gate else path.startswith("/v1")

@@ -12,9 +12,9 @@ from typing import Any
 
 from aiohttp import web
 
-from yrnode.fake_vllm.exchanges import CACHED_TOKENS, CLIENT_BODY, EXCHANGE, RESUMPTION
+from yrnode.fake_vllm.exchanges import CACHED_TOKENS, CLIENT_BODY, EXCHANGE
 from yrnode.fake_vllm.frontend import Frontend, PendingRequest, read_output
-from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
+from yrnode.fake_vllm.options import HAS_SCALE_DOWN, RESUMPTION, VllmOptions
 from yrnode.fake_vllm.replies import (
     ChatReply,
     MessagesReply,

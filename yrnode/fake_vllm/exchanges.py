@@ -13,10 +13,9 @@ from typing import Any
 from aiohttp import web
 
 from yrnode.fake_vllm.frontend import Frontend
-from yrnode.fake_vllm.options import VllmOptions
+from yrnode.fake_vllm.options import RESUMPTION, VllmOptions
 from yrnode.fake_vllm.transfers import Transfers
 
-RESUMPTION = "yrnode_resumption"
 CACHED_TOKENS = "num_cached_tokens"
 EXCHANGE: web.RequestKey[Any] = web.RequestKey("exchange")
 CLIENT_BODY = web.RequestKey("client_body", bytes)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import re
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NoReturn, get_type_hints
 
 import yrnode.fake_vllm
@@ -15,6 +18,7 @@ import yrnode.fake_vllm
 VERSION = os.environ.get("FAKE_VLLM_VERSION", "0.32.0")
 RELEASE = tuple(map(int, VERSION.split(".")[:2]))
 HAS_SCALE_DOWN = RELEASE >= (0, 34)
+RESUMPTION = "yrnode_resumption"
 
 # Accepted and ignored: they change what a model computes, not what a supervisor sees.
 IGNORED_WITH_VALUE = (
@@ -258,6 +262,19 @@ def _normalize_flag(word: str) -> str:
     return name.replace("_", "-") + equals + value if word.startswith("--") else word
 
 
+def load_key_gate() -> ModuleType | None:
+    """Return the module of yrnode's plug-in that guards the API keys, if the rank has it."""
+    with contextlib.suppress(ImportError):
+        return import_module(f"{RESUMPTION}.key_gate")
+    return None
+
+
+def list_api_keys(options: VllmOptions) -> list[str]:
+    keys = [key for key in options.api_key or [os.environ.get("VLLM_API_KEY")] if key]
+    gate = load_key_gate()
+    return gate.choose_keys(keys) if keys and gate else keys
+
+
 def _insert_config_file(argv: list[str]) -> list[str]:
     """Replace `--config FILE` with the file's flags. They come first, so that the command line overrides them."""
     if "--config" not in argv:
@@ -271,6 +288,8 @@ def _insert_config_file(argv: list[str]) -> list[str]:
         values = [] if isinstance(value, bool) else value if isinstance(value, list) else [value]
         texts = [json.dumps(item) if isinstance(item, dict) else str(item) for item in values]
         words += [f"--{flag}", *texts] if texts or value is True else []
+    if gate := load_key_gate():
+        words = gate.drop_file_keys(words)
     return [*argv[:2], *words, *argv[2:at], *argv[at + 2 :]]
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from yrnode.config.arguments import merge_rank_args
 from yrnode.config.cluster import Cluster
-from yrnode.config.group import Group
-from yrnode.config.layout import get_head_node
+from yrnode.config.group import CONFIG_FLAG, Group
+from yrnode.config.layout import get_head_node, list_distinct_servers
 from yrnode.programs.vllm.spec.api_key import API_KEY_FLAG, list_source_keys
 from yrnode.programs.vllm.spec.config_file import find_file_args
 from yrnode.relay.protocol.client_key import name_file_key
@@ -79,7 +79,7 @@ def save_keys(
 
 
 def keep_keys(cluster: Cluster, engine_env: Mapping[str, str], saved: SavedKeys) -> Cluster:
-    """Return the cluster with the saved keys of each group whose sources no longer give those of its revision."""
+    """Return the cluster with the saved keys of each group whose sources may not give those of its revision."""
     kept = {
         name: group.with_keys(replace(group.keys, kept=keys))
         for name, group in cluster.groups.items()
@@ -95,12 +95,21 @@ def _choose_kept_keys(
     if digest is None:
         return None
     keys = list_source_keys(cluster, group, engine_env)
-    args = merge_rank_args(group, get_head_node(group), 0)
-    # A rank reads its config file at each start, and no variable takes a key away that it finds there.
-    is_in_file = API_KEY_FLAG not in args and API_KEY_FLAG in (find_file_args(args) or {})
     if digest_keys(keys) == digest:
-        return keys if keys and is_in_file else None
-    if digest:
-        generated = (cluster.generated_key,)
-        return generated if digest == digest_keys(generated) else saved.by_digest.get(digest, UNKNOWN_KEYS)
-    return None if is_in_file else ()
+        return keys if _depends_on_config_file(cluster, group, engine_env, keys) else None
+    if not digest:
+        return ()
+    generated = (cluster.generated_key,)
+    return generated if digest == digest_keys(generated) else saved.by_digest.get(digest, UNKNOWN_KEYS)
+
+
+def _depends_on_config_file(
+    cluster: Cluster, group: Group, engine_env: Mapping[str, str], keys: tuple[str, ...]
+) -> bool:
+    """Whether an edit of a config file would change these keys, and no server has other ones of its own."""
+    args = merge_rank_args(group, get_head_node(group), 0)
+    if args.get(API_KEY_FLAG) or not args.get(CONFIG_FLAG) or find_file_args(args) is None:
+        return False
+    return all(
+        list_source_keys(cluster, group, engine_env, each) in (keys, ()) for each in list_distinct_servers(group)
+    )

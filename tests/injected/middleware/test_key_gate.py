@@ -1,6 +1,6 @@
 """Which requests a rank with an API key admits. tests/ascend/test_rank_port.py has the real vLLM."""
 
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -97,6 +97,25 @@ async def test_the_list_of_the_variable_replaces_the_keys_of_vllm(rank, monkeypa
     offers = [[(b"authorization", b"Bearer " + key)] for key in (b"one", b"t,w o", b"of-the-config-file")]
     assert [await request(app, "POST /v1/completions", headers) for headers in offers] == [200, 200, 401]
     assert key_gate.has_several_keys()
+
+
+def test_an_empty_list_leaves_the_key_of_a_wrapper(rank, monkeypatch):
+    monkeypatch.setenv(key_gate.LIST_VARIABLE, "[]")
+    assert key_gate.choose_keys(["of-a-wrapper"]) == ["of-a-wrapper"]
+
+
+@pytest.mark.parametrize("keys", [[], ["--api-key", ""], ["--api_key", "one", "two"]])
+@pytest.mark.parametrize("variable", [None, "[]", '["own"]'])
+def test_the_parser_drops_the_keys_of_the_config_file_if_the_variable_is_set(monkeypatch, keys, variable):
+    class FlexibleArgumentParser:
+        def load_config_file(self, file_path):
+            return ["--seed", "-1", *keys, "--enforce-eager"]
+
+    if variable:
+        monkeypatch.setenv(key_gate.LIST_VARIABLE, variable)
+    key_gate._patch_parser(SimpleNamespace(FlexibleArgumentParser=FlexibleArgumentParser))
+    words = FlexibleArgumentParser().load_config_file("vllm.yaml")
+    assert words == ["--seed", "-1", *([] if variable else keys), "--enforce-eager"]
 
 
 def test_a_rank_without_a_key_admits_everything(monkeypatch):

@@ -3,8 +3,11 @@
 import asyncio
 import hashlib
 import json
+import os
+import sys
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,10 +16,12 @@ from tests.node.revisions.test_stored_texts import EDIT, StoredNode, store
 from tests.support.cluster_file import NO_KEY, REMOVED
 from yrnode.api.config_status import build_config_status
 from yrnode.config.paths import GENERATED_KEY_FILE
+from yrnode.fake_vllm.options import list_api_keys, parse_options
+from yrnode.injected.middleware import key_gate
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected
 from yrnode.model.incident import NodeHealth
-from yrnode.model.revision import RevisionReport, join_ids
+from yrnode.model.revision import CurrentRevision, RevisionReport, join_ids
 from yrnode.node.key_files import NAMED_KEYS_FILE
 from yrnode.node.operator import apply
 from yrnode.node.revisions import key_watch
@@ -27,6 +32,7 @@ from yrnode.node.revisions.startup import create_library, find_local_config, loa
 from yrnode.policy.components.start_blockers import find_revision_blocker
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.programs.saved_keys import FILE, MAX_UNUSED, UNKNOWN_KEYS, digest_keys, load_saved_keys, save_keys
+from yrnode.programs.vllm.spec.resumption import PACKAGE
 
 VARIABLE = "VLLM_API_KEY"
 OLD, NEW = "the-old-secret", "the-new-secret"
@@ -38,13 +44,13 @@ SOURCES = ("daemon", "script", "file", "file beside the script", "command", "ref
 class KeyedNode:
     """A stored node whose key comes from one of `SOURCES`."""
 
-    def __init__(self, directory, monkeypatch, source, key, *, key_digests):
+    def __init__(self, directory, monkeypatch, source, key, *, key_digests, changes):
         self.directory, self.monkeypatch, self.source = directory, monkeypatch, source
         self.changes = {
             "command": {"env_from": [{VARIABLE: f"cat {directory}/key"}]},
             "reference": {"env": {"PART": "${OF_SCRIPT}", VARIABLE: "${PART}"}},
             "config": {"groups.serve.args.config": f"{directory}/vllm.yaml"},
-        }.get(source, {})
+        }.get(source, {}) | changes
         script = {
             "file": f"export {VARIABLE}=$(cat {directory}/key)",
             "file beside the script": f'export {VARIABLE}=$(cat "$(dirname "${{BASH_SOURCE[0]}}")/key")',
@@ -132,9 +138,9 @@ class KeyedNode:
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    def create(source, key=OLD, key_digests=()):
+    def create(source, key=OLD, key_digests=(), changes=()):
         digests = None if key_digests is None else dict(key_digests)
-        return KeyedNode(tmp_path, monkeypatch, source, key, key_digests=digests)
+        return KeyedNode(tmp_path, monkeypatch, source, key, key_digests=digests, changes=dict(changes))
 
     return create
 
@@ -197,6 +203,49 @@ def test_a_first_key_in_the_config_file_locks_no_client_out_before_its_rollout(s
     assert (node.render(first).api_keys, node.get_keys()) == ({"serve": ()}, (NEW,))
 
 
+@pytest.mark.parametrize("moment", ["before a start", "before a rendering", "before a daemon starts"])
+@pytest.mark.parametrize("edit", ["seed: 1", 'api-key: ""', f"api_key: [{NEW}, other]"])
+@pytest.mark.parametrize(("source", "key"), [("config", OLD), ("config", ""), ("script", OLD)])
+def test_an_edit_of_the_config_file_changes_no_key_of_a_restart(
+    start, tmp_path, monkeypatch, source, key, edit, moment
+):
+    file = tmp_path / "vllm.yaml"
+    file.write_text("seed: 1")
+    node = start(source, key, changes={"groups.serve.args.config": str(file)})
+    rendered = node.render()
+    file.write_text(edit)
+    if moment == "before a daemon starts":
+        node.restart()
+    if moment != "before a start":
+        library, current = node.sync.library, node.node.current.id
+        rendered = library.render_revisions(library.loaded, current).rendered[current]
+    (rank,) = rendered.list_specs("serve")
+    keys = (key,) * bool(key)
+    assert (list_accepted_keys(rank, monkeypatch), rendered.api_keys["serve"]) == (keys, keys)
+    assert OLD not in rank.argv
+
+
+def list_accepted_keys(rank, monkeypatch):
+    """Return the keys that the fake vLLM accepts if it starts now with yrnode's plug-in."""
+    monkeypatch.setitem(sys.modules, f"{PACKAGE}.key_gate", key_gate)
+    monkeypatch.setattr(key_gate, "_keys", set())
+    monkeypatch.setattr(os, "environ", dict(rank.env))
+    argv = [word.replace("<rpc_port>", "1") for word in rank.argv[rank.program_length :]]
+    return tuple(list_api_keys(parse_options(argv)))
+
+
+def test_the_rust_frontend_gets_the_key_of_its_config_file_as_a_flag(start):
+    changes = {"router": REMOVED, "env": {"VLLM_USE_RUST_FRONTEND": "1"}}
+    (rank,) = start("config", changes=changes).render().list_specs("serve")
+    assert rank.argv[rank.argv.index("--api-key") + 1] == OLD
+
+
+def test_a_rank_with_a_key_of_its_own_keeps_it_beside_a_config_file(start, tmp_path, monkeypatch):
+    own = {"groups.serve.ranks.a": 2, "groups.serve.per_rank": {"1": {"env": {VARIABLE: NEW}}}}
+    ranks = start("config", "", changes=own).render().list_specs("serve")
+    assert [list_accepted_keys(rank, monkeypatch) for rank in ranks] == [(), (NEW,)]
+
+
 def test_a_log_that_a_script_names_does_not_keep_the_scripts_running(start, tmp_path, monkeypatch):
     monkeypatch.setattr(key_watch, "PAUSE_FACTOR", 10**9)
     node = start("file")
@@ -227,6 +276,27 @@ def test_keys_that_differ_between_nodes_are_refused(start, own, other):
     with pytest.raises(RequestRejected, match=r"different API keys for serve \(file:\w+ on a; \S+ on b\)"):
         node.apply(EDIT)
     assert node.get_keys() == (OLD,)
+
+
+@pytest.mark.parametrize("applies_on", ["the first node", "the later node"])
+def test_a_key_that_only_a_later_node_had_is_rolled_out_once_all_have_it(start, monkeypatch, applies_on):
+    node = start("daemon", "" if applies_on == "the first node" else OLD)
+    saved = node.node.files.load_text(node.node.current.id)
+    opened = replace(saved, key_digests={"serve": ""})
+    node.change_key(OLD)
+    node.hear_from_other_node(OLD)
+    # The first node has made the revision current, and the later one has added its key to the stored text.
+    node.state.cluster = replace(
+        node.state.cluster, current_revision=CurrentRevision(saved.id, key_digests={"serve": ""})
+    )
+    monkeypatch.setattr(
+        apply, "list_revisions", AsyncMock(return_value=[opened.add_key_digests({"serve": digest_keys([OLD])})])
+    )
+    assert node.apply()
+    assert node.get_keys() == (OLD,)
+    assert all(
+        node.render(saved.id).digests[target] != node.render().digests[target] for target in ("serve", "router")
+    )
 
 
 @pytest.mark.parametrize("own", ["", NEW])

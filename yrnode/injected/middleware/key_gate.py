@@ -2,7 +2,8 @@
 
 vLLM requires it only below `/v1` and a few other prefixes. `/invocations` would generate text without it, and
 `/pause` would stop the engine. The comparison remains vLLM's own, but its variable holds only one key, so
-several come from `LIST_VARIABLE`.
+several come from `LIST_VARIABLE`. A rank with that variable ignores the keys in its config file, which may have
+changed since its revision was applied.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ MODULES = (
     "vllm.entrypoints.serve.middleware.authenticate",
 )
 """Where the releases of vLLM have their `AuthenticationMiddleware`."""
+PARSER_MODULE = "vllm.utils.argparse_utils"
 LIST_VARIABLE = "YRNODE_API_KEY_LIST"
-"""A JSON list of the keys, which replaces vLLM's own as its flag would."""
+"""A JSON list of the keys, which replaces vLLM's own as its flag would. An empty one leaves those of a wrapper."""
 _OPEN_PATHS = (
     *("/health", "/health_generate", "/ping", "/load", "/version", "/metrics", "/metrics/"),
     *(claims.AWAITED_PATH, handoffs.SCHEDULER_PATH),
@@ -60,16 +62,40 @@ def has_several_keys() -> bool:
 
 def choose_keys(own: list[str]) -> list[str]:
     """Return the keys that the server accepts. `own`: those that vLLM has found."""
-    keys = json.loads(os.environ[LIST_VARIABLE]) if LIST_VARIABLE in os.environ else own
+    keys = json.loads(os.environ.get(LIST_VARIABLE, "[]")) or own
     _keys.clear()
     _keys.update(keys)
     return keys
 
 
+def drop_file_keys(words: list[str]) -> list[str]:
+    """Return the words that vLLM has made of its config file, without the keys if the variable replaces them."""
+    if LIST_VARIABLE not in os.environ:
+        return words
+    kept = []
+    is_key = False
+    for word in words:
+        if word.startswith("--"):
+            is_key = word.replace("_", "-") == "--api-key"
+        if not is_key:
+            kept.append(word)
+    return kept
+
+
 @functools.cache
 def register() -> None:
+    patch_when_imported(PARSER_MODULE, _patch_parser)
     for name in MODULES:
         patch_when_imported(name, _patch_authentication)
+
+
+def _patch_parser(module: ModuleType) -> None:
+    # vLLM loads its plug-ins while it builds the parser, so before it reads the file.
+    wrap_method(module.FlexibleArgumentParser, "load_config_file", _load_config_file)
+
+
+def _load_config_file(load: Callable[..., list[str]], *args: Any, **kwargs: Any) -> list[str]:
+    return drop_file_keys(load(*args, **kwargs))
 
 
 def _patch_authentication(module: ModuleType) -> None:

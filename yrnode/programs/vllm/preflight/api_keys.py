@@ -16,7 +16,13 @@ from yrnode.model.layout import ROUTER
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.environment import expand_variables, locate_variable, read_script
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.vllm.spec.api_key import API_KEY_FLAG, API_KEY_VARIABLE, find_key_flag, list_rank_keys
+from yrnode.programs.vllm.spec.api_key import (
+    API_KEY_FLAG,
+    API_KEY_VARIABLE,
+    find_key_flag,
+    list_rank_keys,
+    list_source_keys,
+)
 from yrnode.programs.vllm.spec.config_file import find_file_args
 
 NAME = "rank keys"
@@ -90,10 +96,10 @@ def list_key_servers(host: Host) -> Iterator[tuple[str, Server]]:
 def _find_problem(host: Host, target: str, server: Server) -> KeyProblem | None:
     name = server.group
     group = host.cluster.groups[name]
-    if group.keys.kept is not None:
+    keys = list_source_keys(host.cluster, group, host.engine_env, server)
+    if group.keys.kept not in (None, keys):
         return None
     args = merge_rank_args(group, server.node, server.first_rank)
-    keys = list_rank_keys(host.cluster, group, host.engine_env, server)
     to_open = f"to serve without a key, set unset: [{API_KEY_VARIABLE}] in groups.{name}"
     if any(map(_NAME_OF_VARIABLE.fullmatch, keys)):
         message = f"the key of {name} is the name of a variable, because no shell replaces it in the cluster file"

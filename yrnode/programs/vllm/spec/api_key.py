@@ -59,19 +59,13 @@ def list_api_keys(value: object) -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(word) for word in words if word and word is not True))
 
 
-def move_api_keys(
-    args: Mapping[str, Any], file_args: Mapping[str, Any] | None
-) -> tuple[dict[str, Any], dict[str, str]]:
+def move_api_keys(args: Mapping[str, Any], keys: tuple[str, ...]) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the flags without the keys, and the variables that have them instead.
 
     vLLM's variable holds one key, and a config file overrides it. So the plug-in gets the list in a second variable,
-    and a rank without the plug-in still requires a key. The flag stays if an empty key in the file would leave none.
+    even an empty one, and a rank without the plug-in still requires a key.
     """
-    keys = list_api_keys(args.get(API_KEY_FLAG))
-    in_file = (file_args or {}).get(API_KEY_FLAG, False)
-    if not keys or (in_file is not False and not list_api_keys(in_file)):
-        return dict(args), {}
-    variables = {API_KEY_VARIABLE: keys[0]}
+    variables = {API_KEY_VARIABLE: keys[0]} if keys else {}
     if len(keys) > 1 or args.get(CONFIG_FLAG):
         variables[LIST_VARIABLE] = json.dumps(keys)
     return {flag: value for flag, value in args.items() if flag != API_KEY_FLAG}, variables
