@@ -8,14 +8,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import math
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
 
 import psutil
 
 from yrnode.config import port_filter
+from yrnode.config.cluster import Cluster
 from yrnode.config.local_node import list_own_addresses
 from yrnode.config.paths import PORT_FILTER_FILE
 from yrnode.model.cause import Cause, Reason
@@ -27,6 +30,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.model.text import shorten_names
 from yrnode.node.problems import report_problems
 from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.revision_sync import is_etcd_trusted
 from yrnode.programs.base.filter_rules import MEMORY_MINUTES, FilterRules, Nft, Subnet
 from yrnode.programs.base.preflight.port_filter import advise_on_error
@@ -41,15 +45,35 @@ VERIFY_PERIOD_S = 5.0
 LOOKUP_PERIOD_S = 60.0
 LOOKUP_TIMEOUT_S = 2.0
 MAX_ADDRESSES = 128
-"""Of one node."""
+"""How many addresses one node publishes."""
+
+Addresses = Mapping[Name, tuple[Name, ...]]
 
 
 @dataclass(frozen=True)
 class KnownAddresses:
     """The saved addresses, by node and by external host. The file exists once the filter has been installed."""
 
-    nodes: Mapping[Name, tuple[Name, ...]] = field(default_factory=dict)
-    external: Mapping[Name, tuple[Name, ...]] = field(default_factory=dict)
+    nodes: Addresses = field(default_factory=dict)
+    external: Addresses = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class _Sources:
+    """What the rules are built from. `nodes`: those in use, also if they have left the file."""
+
+    current: str
+    revisions: Mapping[str, LoadedRevision]
+    nodes: Collection[str]
+    known: KnownAddresses
+
+    def build_rules(self, node: str) -> FilterRules:
+        current = self.revisions[self.current].cluster
+        clusters = [loaded.cluster for loaded in self.revisions.values()]
+        hosts = {each.nodes[name].address for each in clusters for name in each.nodes if name in self.nodes}
+        hosts.update(current.network.allow, *self.known.nodes.values(), *self.known.external.values())
+        ports = frozenset(port for each in clusters for port in port_filter.list_open_ports(each, node))
+        return FilterRules(current.cluster, node, frozenset(_parse_subnets(hosts)), ports)
 
 
 class PortFilter:
@@ -67,13 +91,19 @@ class PortFilter:
         self._known = self._file.load() or KnownAddresses()
         self._had_filter = self._path.exists()
         self._lock = asyncio.Lock()
-        self._inputs: object = None
-        """What the rules were last built from."""
+        self._lookup: Future[Addresses] | None = None
+        self._looked_up_for: object = None
+        self._forget_rules()
+
+    def _forget_rules(self) -> None:
+        self._sources: _Sources | None = None
+        self._rules: FilterRules | None = None
         self._installed: FilterRules | None = None
+        self._saved: KnownAddresses | None = None
         self._failure: Cause | None = None
         self._dropped: list[tuple[str, int]] = []
-        self._verified_at = self._looked_up_at = self._removed_at = -float("inf")
-        self._looked_up_for: object = None
+        self._drop_count = 0
+        self._verified_at = self._removed_at = -math.inf
         self._unfiltered: dict[tuple[str, str], Cause | None] = {}
         """By component and instance: the problem of a listener that the filter does not recognize."""
 
@@ -84,7 +114,8 @@ class PortFilter:
         """Install the filter before a start. Only a node that has never had it waits for that."""
         if not spec.has_inner_ports or not self.is_needed():
             return None
-        await self.follow_cluster(max_age_s=PERIOD_S)
+        # The start may be cancelled, and a thread must not outlast the lock.
+        await asyncio.shield(self.follow_cluster(max_age_s=PERIOD_S))
         if self._failure is None or self._had_filter:
             return None
         return Cause(Reason.PORT_FILTER, f"cannot start: {self._failure.message}", self._failure.detail, spec.name)
@@ -92,83 +123,84 @@ class PortFilter:
     async def follow_cluster(self, max_age_s: float = VERIFY_PERIOD_S) -> None:
         """Load the rules if they have changed, and verify them if that was last done `max_age_s` ago."""
         async with self._lock:
-            is_due = time.monotonic() - self._verified_at >= max_age_s
-            if not port_filter.has_filter(self._library.current.cluster):
-                await self._remove_rules()
-            elif is_due or self._inputs != self._collect_inputs():
-                await self._install_rules()
-                await self._find_unfiltered_listeners()
+            if port_filter.has_filter(self._library.current.cluster):
+                await self._keep_rules(max_age_s)
             else:
-                return
+                await self._remove_rules()
             report_problems(self._state, self._events, "port filter", self._list_problems())
 
-    def _collect_inputs(self) -> tuple[object, Collection[str], dict[str, tuple[str, ...]]]:
-        """Return the revisions, the nodes in use, and the addresses that other nodes have published."""
+    async def _keep_rules(self, max_age_s: float) -> None:
+        await self._look_up_external_hosts()
+        if (sources := self._collect_sources()) != self._sources:
+            self._rules = await asyncio.to_thread(sources.build_rules, self._state.node_name)
+            self._sources, self._known = sources, sources.known
+        elif time.monotonic() - self._verified_at < max_age_s:
+            return
+        self._publish(tuple((await asyncio.to_thread(list_own_addresses))[:MAX_ADDRESSES]))
+        if self._rules is not None:
+            # An earlier daemon has installed the rules for the components that this one has adopted.
+            were_there = self._had_filter and not self._failure and bool(self._list_ready_instances())
+            await asyncio.to_thread(self._verify_and_load, self._rules, were_there=were_there)
+        self._verified_at = time.monotonic()
+        await self._find_unfiltered_listeners()
+
+    def _collect_sources(self) -> _Sources:
         state = self._state
         current = self._library.current.cluster
         registered = state.cluster.nodes if is_etcd_trusted(current) else {}
-        # A node that has left the file counts while its components may still run.
-        in_use = {*current.nodes, *state.cluster_nodes, *state.router_layout.nodes, *registered}
-        in_use.update(node for group in state.group_layouts.values() for node in group.nodes)
-        published = {name: node.addresses for name, node in registered.items() if node.addresses}
-        return (state.revisions.current, self._library.loaded), in_use, published
+        nodes = {*current.nodes, *state.cluster_nodes, *state.router_layout.nodes, *registered}
+        nodes.update(node for group in state.group_layouts.values() for node in group.nodes)
+        addresses = {name: saved for name, saved in self._known.nodes.items() if name in nodes}
+        addresses |= {name: node.addresses for name, node in registered.items() if node.addresses}
+        return _Sources(state.revisions.current, self._library.loaded, nodes, replace(self._known, nodes=addresses))
 
-    async def _install_rules(self) -> None:
-        self._inputs = _, in_use, published = self._collect_inputs()
-        nodes = {name: found for name, found in {**self._known.nodes, **published}.items() if name in in_use}
-        known = self._known = KnownAddresses(nodes, await self._look_up_external_hosts())
-        self._publish(tuple((await asyncio.to_thread(list_own_addresses))[:MAX_ADDRESSES]))
-        was_expected = self._had_filter and bool(self._list_ready_instances())
-        await asyncio.to_thread(self._verify_and_load, in_use, was_expected=was_expected)
-        self._verified_at = time.monotonic()
-        if self._had_filter:
-            self._file.save(known)
-
-    def _verify_and_load(self, in_use: Collection[str], *, was_expected: bool) -> None:
-        """Load the rules unless the kernel has them. `was_expected`: an earlier daemon has installed them."""
-        rules = self._build_rules(in_use)
+    def _verify_and_load(self, rules: FilterRules, *, were_there: bool) -> None:
+        """Load the rules unless the kernel has them, and save their addresses. Blocks."""
         nft = Nft.find(self._library.current.cluster, self._library.renderer.caller_env)
-        try:
-            dropped = nft.list_dropped(rules)
-        except TimeoutError:
-            # A busy host is no sign that the rules are gone.
-            dropped = self._dropped
-        self._dropped = [(address, port) for address, port in dropped or () if not rules.allows(address)]
-        if dropped is not None and rules == self._installed:
-            return
-        if error := nft.load_rules(rules):
-            self._failure = Cause(Reason.PORT_FILTER, f"the port filter is missing: {error}", advise_on_error(nft))
-            self._installed = None
-            return
-        if dropped is None and (self._installed or (was_expected and not self._failure)):
-            self._removed_at = time.monotonic()
+        is_present = True
+        # A busy host is no sign that the rules are gone.
+        with contextlib.suppress(TimeoutError):
+            is_present = self._read_dropped(nft, rules)
+        if not is_present or rules != self._installed:
+            if error := nft.load_rules(rules):
+                fault = "cannot be updated" if is_present and self._had_filter else "is missing"
+                self._failure = Cause(Reason.PORT_FILTER, f"the port filter {fault}: {error}", advise_on_error(nft))
+                self._installed = None
+                return
+            if not is_present and (self._installed or were_there):
+                self._removed_at = time.monotonic()
+            self._drop_count = 0
         self._installed, self._failure, self._had_filter = rules, None, True
+        if self._saved != self._known:
+            with contextlib.suppress(OSError):
+                self._file.write(self._known)
+                self._saved = self._known
 
-    def _build_rules(self, in_use: Collection[str]) -> FilterRules:
-        node = self._state.node_name
-        current = self._library.current.cluster
-        clusters = [loaded.cluster for loaded in self._library.loaded.values()]
-        hosts = {each.nodes[name].address for each in clusters for name in each.nodes if name in in_use}
-        hosts.update(current.network.allow, *self._known.nodes.values(), *self._known.external.values())
-        ports = frozenset(port for each in clusters for port in port_filter.list_open_ports(each, node))
-        return FilterRules(current.cluster, node, frozenset(_parse_subnets(hosts)), ports)
+    def _read_dropped(self, nft: Nft, rules: FilterRules) -> bool:
+        """Record the dropped connections, and return whether the kernel has the rules. Raises TimeoutError."""
+        count = nft.count_dropped(rules)
+        if self._dropped or count not in (None, self._drop_count):
+            dropped = nft.list_dropped(rules)
+            # A new node's first connections may have arrived before its addresses.
+            strangers = {address for address in dict(dropped) if not rules.allows(address)}
+            self._dropped = [(address, port) for address, port in dropped if address in strangers]
+        self._drop_count = count or 0
+        return count is not None
 
-    async def _look_up_external_hosts(self) -> Mapping[str, tuple[str, ...]]:
-        """Return their addresses. A name that cannot be resolved now keeps its last ones."""
-        known = self._known.external
-        subject = self._state.revisions.current, dict(self._state.revisions.installed)
-        if subject == self._looked_up_for and time.monotonic() - self._looked_up_at < LOOKUP_PERIOD_S:
-            return known
-        self._looked_up_for, self._looked_up_at = subject, time.monotonic()
-        cluster = self._library.current.cluster
-        specs = [spec for rendered in self._state.revisions.rendered.values() for spec in rendered.specs]
-
-        def look_up() -> dict[str, tuple[str, ...]]:
-            return {host: _resolve_host(host) or known.get(host, ()) for host in list_external_hosts(cluster, specs)}
-
-        # Neither a name server nor the mount of a pool's file may delay a start for long.
-        lookup = threads.POOL.submit(look_up)
-        return lookup.result() if await threads.wait_until_done(lookup, LOOKUP_TIMEOUT_S) else known
+    async def _look_up_external_hosts(self) -> None:
+        """Resolve them for each new revision, and once in each period. A name without a result keeps its last one."""
+        revisions = self._state.revisions
+        subject = revisions.current, set(revisions.rendered), time.monotonic() // LOOKUP_PERIOD_S
+        if self._lookup is None and subject != self._looked_up_for:
+            self._looked_up_for = subject
+            specs = [spec for rendered in revisions.rendered.values() for spec in rendered.specs]
+            cluster = self._library.current.cluster
+            self._lookup = threads.POOL.submit(_resolve_external_hosts, cluster, specs, self._known.external)
+            # Neither a name server nor the mount of a pool's file may delay a start for long.
+            await threads.wait_until_done(self._lookup, LOOKUP_TIMEOUT_S)
+        if self._lookup is not None and self._lookup.done():
+            lookup, self._lookup = self._lookup, None
+            self._known = replace(self._known, external=lookup.result())
 
     async def _remove_rules(self) -> None:
         cluster = self._library.current.cluster
@@ -180,10 +212,8 @@ class PortFilter:
 
         if self._had_filter:
             await asyncio.to_thread(remove)
-            self._file = SavedFile(self._path, KnownAddresses, "the addresses of the port filter")
         self._had_filter = False
-        self._installed = self._failure = self._inputs = None
-        self._dropped, self._unfiltered, self._removed_at = [], {}, -float("inf")
+        self._forget_rules()
 
     def _list_ready_instances(self) -> dict[tuple[str, str], ComponentView]:
         """List by name and ID those behind the filter."""
@@ -226,6 +256,10 @@ def _parse_subnets(hosts: Iterable[str]) -> Iterable[Subnet]:
     for host in hosts:
         with contextlib.suppress(ValueError):
             yield ipaddress.ip_network(host.partition("%")[0])
+
+
+def _resolve_external_hosts(cluster: Cluster, specs: Iterable[ComponentSpec], known: Addresses) -> Addresses:
+    return {host: _resolve_host(host) or known.get(host, ()) for host in list_external_hosts(cluster, specs)}
 
 
 def _resolve_host(host: str) -> tuple[str, ...]:

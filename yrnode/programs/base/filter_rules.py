@@ -30,7 +30,7 @@ Subnet = IPv4Network | IPv6Network
 MEMORY_MINUTES = 10
 """How long a dropped connection is remembered."""
 _ALL_IDS = ["0", "0", str(2**32 - 1)]
-_VERDICT = re.compile(r"(?m)\b(accept|drop|jump \w+)$")
+_COUNTER = re.compile(r"counter packets (\d+)")
 _DROPPED = re.compile(r"([\da-f:.]+) \. (\d+) (?:timeout|expires)")
 
 
@@ -54,7 +54,7 @@ class FilterRules:
 
 @dataclass(frozen=True)
 class Nft:
-    """The program `nft` of this host. Each call returns its error in one line, or an empty string."""
+    """The program `nft` of this host. A change returns its error in one line, or an empty string."""
 
     argv: tuple[str, ...]
     env: Mapping[str, str]
@@ -78,15 +78,25 @@ class Nft:
         words = filter(None, format_rules(rules).split(" "))
         return _describe_error(self._run(*(["--check"] if only_test else []), *words))
 
-    def list_dropped(self, rules: FilterRules) -> list[tuple[str, int]] | None:
-        """Return the sources and ports of dropped connections, or None if a rule is gone. Raises TimeoutError."""
+    def count_dropped(self, rules: FilterRules) -> int | None:
+        """Return how many replies the rules have dropped, or None if they are gone. Raises TimeoutError.
+
+        Only one chain is listed, because printing all hosts takes long in a large cluster.
+        """
+        found = _COUNTER.search(self._list(f"chain {rules.table} output"))
+        return int(found[1]) if found else None
+
+    def list_dropped(self, rules: FilterRules) -> list[tuple[str, int]]:
+        """Return the sources and ports of the recent dropped connections. Raises TimeoutError."""
+        listed = "".join(self._list(f"set {rules.table} {name}") for name in ("dropped4", "dropped6"))
+        return [(address, int(port)) for address, port in _DROPPED.findall(listed)]
+
+    def _list(self, subject: str) -> str:
         # Old releases need -nn for the numbers of ports.
-        result = self._run("-nn", f"list table {rules.table}")
+        result = self._run("-nn", f"list {subject}")
         if result.timed_out:
             raise TimeoutError(f"nft: {result.error}")
-        if result.error or sorted(_VERDICT.findall(result.output)) != sorted(_VERDICT.findall(format_rules(rules))):
-            return None
-        return [(address, int(port)) for address, port in _DROPPED.findall(result.output)]
+        return result.output
 
     def delete_rules(self, cluster: str, node: str) -> str:
         table = f"inet {get_table_name(cluster, node)}"
@@ -127,8 +137,8 @@ def add_filter_group(host: Host, spec: ComponentSpec) -> ComponentSpec:
 def format_rules(rules: FilterRules) -> str:
     """Return the input of nft. Loading it again replaces the rules, and keeps the dropped connections."""
     groups = get_node_groups(rules.cluster, rules.node)
-    is_inner = f"meta skgid {groups[0]}-{groups[-1]}"
-    is_inner += f" tcp sport != {_format_set(sorted(rules.open_ports))}" if rules.open_ports else ""
+    is_reply = f'tcp flags & (syn | ack) == syn | ack oifname != "lo" meta skgid {groups[0]}-{groups[-1]}'
+    is_reply += f" tcp sport != {_format_set(sorted(rules.open_ports))}" if rules.open_ports else ""
     kept = f"timeout {MEMORY_MINUTES}m"
     # nft 0.9.8 crashes unless the sets are in the first declaration of the table.
     return f"""\
@@ -144,7 +154,6 @@ table {rules.table} {{
     chain allow_source {{
 {_format_hosts(rules.hosts, "saddr")}    }}
     chain reply {{
-        jump allow_destination
         update @probed {{ tcp sport timeout 3s }}
         update @dropped4 {{ ip daddr . tcp sport {kept} }}
         update @dropped6 {{ ip6 daddr . tcp sport {kept} }}
@@ -158,7 +167,8 @@ table {rules.table} {{
     }}
     chain output {{
         type filter hook output priority 0;
-        tcp flags & (syn | ack) == syn | ack oifname != "lo" {is_inner} jump reply
+        {is_reply} jump allow_destination
+        {is_reply} counter jump reply
     }}
     chain input {{
         type filter hook input priority 0;
