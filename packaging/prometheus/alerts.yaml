@@ -134,7 +134,7 @@ groups:
         expr: >-
           (yrnode_component_state{state="cleaning"} == 1)
           * on (node, component, tier) group_left (reason)
-          yrnode_component_cause{reason=~"leftovers|port-in-use|device-busy|task-limit|insufficient-memory|disk-full|internal-error"}
+          yrnode_component_cause{reason=~"leftovers|port-in-use|device-busy|task-limit|insufficient-memory|disk-full|port-filter|internal-error"}
         for: 5m
         labels: {severity: critical}
         annotations:

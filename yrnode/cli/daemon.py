@@ -55,11 +55,10 @@ from yrnode.process.lock import lock_node
 from yrnode.process.paths import make_passable
 from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
 from yrnode.process.termination import KILL_TIMEOUT_S
+from yrnode.programs import filter_checks, secret_files
 from yrnode.programs import host_checks as preflight
-from yrnode.programs import secret_files
 from yrnode.programs import specs as components
 from yrnode.programs.base.checks.mount import find_mount_point, ping_mount
-from yrnode.programs.base.preflight import port_filter
 from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.etcd.certificate_authority import prepare_own_certificates
 from yrnode.programs.known_secrets import KnownSecrets
@@ -203,7 +202,7 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
         # Only the cluster's revision shows whether it has the filter. The components then wait for that.
         # `deploy` has read it on the other hosts, and has checked this one.
-        optional += [] if local.may_create_cluster and not _is_deployment_at_work() else [port_filter.NAME]
+        optional += [] if local.may_create_cluster and not _is_deployment_at_work() else [filter_checks.NAME]
         served = partial(has_served, renderer.state_dir, local.current.text)
         is_deployed = _awaits_deployment(local)
         find_served = partial(find_served_cluster, renderer.state_dir)

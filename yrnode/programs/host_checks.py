@@ -8,6 +8,7 @@ from dataclasses import replace
 from yrnode.config.cluster import Cluster
 from yrnode.model.blockers import PROTECTIVE
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs import filter_checks
 from yrnode.programs.base.preflight import (
     accounts,
     clock_sync,
@@ -15,7 +16,6 @@ from yrnode.programs.base.preflight import (
     file_systems,
     network,
     peer_api,
-    port_filter,
     ports,
     programs,
 )
@@ -69,8 +69,8 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
         programs.NAME: _check_programs,
         "clock": clock_sync.check_clock_sync,
     },
-    Stage.LAUNCH: {port_filter.NAME: port_filter.check_installation},
-    Stage.FULL: {port_filter.NAME: port_filter.check_inner_ports},
+    Stage.LAUNCH: {filter_checks.NAME: filter_checks.check_installation},
+    Stage.FULL: {filter_checks.NAME: filter_checks.check_inner_ports},
     Stage.RESTART: {"network": network.check_network},
     Stage.QUICK: {
         "OOM killer": check_group_kill,

@@ -16,13 +16,13 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process.lock import is_node_locked
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs import health_checks
-from yrnode.programs.base.filter_rules import add_filter_group
 from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.datasystem_release import select_release
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
+from yrnode.programs.filter_rules import add_filter_group
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
 from yrnode.programs.saved_keys import SavedKeys, keep_keys, load_saved_keys

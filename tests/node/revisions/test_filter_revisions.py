@@ -12,10 +12,12 @@ from yrnode.api.config_status import build_config_status
 from yrnode.config.port_filter import FILTER_COMMAND, FILTER_GROUPS, get_node_groups, has_filter, list_open_ports
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.revision import CurrentRevision
-from yrnode.node.port_filter import describe_dropped
+from yrnode.node.runner.port_filter import describe_dropped
 from yrnode.policy.revisions.current import should_store_current
-from yrnode.programs.base import filter_rules
-from yrnode.programs.base.filter_rules import FilterRules, format_rules
+from yrnode.programs import filter_rules
+from yrnode.programs.base.preflight.finding import PreflightContext, Severity
+from yrnode.programs.filter_checks import check_inner_ports
+from yrnode.programs.filter_rules import FilterRules, format_rules
 from yrnode.programs.specs import list_external_hosts
 
 UNTRUSTED = IN_NETWORK | {"network.trusted": REMOVED}
@@ -168,3 +170,17 @@ def test_a_scan_gives_a_short_problem():
     assert cause.message.startswith("the port filter has dropped connections from client 192.0.2.0, ")
     assert cause.message.endswith(" more")
     assert len(cause.message + cause.detail) < 300
+
+
+@pytest.mark.parametrize(
+    ("changes", "severity", "text"),
+    [
+        (UNTRUSTED, Severity.WARNING, FILTER_COMMAND),
+        (UNTRUSTED | NO_FILTER, Severity.NOT_APPLICABLE, "a firewall must close"),
+    ],
+)
+def test_check_names_inner_ports_without_the_filter(tmp_path, changes, severity, text):
+    library = StoredNode(tmp_path, store(changes)).open_sync().library
+    context = PreflightContext(library.renderer.create_host(library.current, library.current.cluster), ())
+    (found,) = check_inner_ports(context)
+    assert (found.severity, text in found.line) == (severity, True)

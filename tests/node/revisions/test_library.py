@@ -83,7 +83,7 @@ async def test_the_history_compares_no_revision_with_a_replaced_one(tmp_path: Pa
     library = open_library(tmp_path, "a", write_text(tmp_path))
     library.files.save_text(Revision(1, write_text(tmp_path, spares=[])))
     edited = write_text(tmp_path, restarts={"max_delay": "7s"})
-    library.files.save_text(Revision(2, edited, reading=RELAY_READING, guards_entry=True))
+    library.files.save_text(Revision(2, edited, reading=RELAY_READING, guards_entry=True, is_filtered=True))
     sync = SimpleNamespace(library=library, trusts_etcd=False)
     replaced, first, second = await describe_revisions(sync, HistoryRequest())
     assert first["id"] == library.current.revision.id

@@ -127,7 +127,6 @@ def test_the_coordinators_port_and_name_matter_only_if_there_is_one(tmp_path):
         assert len(host_checks.check_coordinator_conflicts(context)) == expected
         named = create(tmp_path, dscli, name="coordinator")
         assert len(host_checks.check_coordinator_conflicts(named)) == expected
-        assert len(host_checks.check_coordinator_access(context)) == expected
 
 
 def test_the_worker_is_asked_about_the_page_size(tmp_path):

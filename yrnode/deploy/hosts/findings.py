@@ -15,8 +15,7 @@ from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.model.blockers import name_flag_check
 from yrnode.model.errors import SeveralFailures
 from yrnode.model.grouping import group_pairs
-from yrnode.programs import node_differences
-from yrnode.programs.base.preflight import port_filter
+from yrnode.programs import filter_checks, node_differences
 from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.programs.datasystem import preflight_client
 from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backend
@@ -77,9 +76,9 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
     if subject in _SOURCES and finding.was_searched:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
-        if finding.name == port_filter.NAME:
+        if finding.name == filter_checks.NAME:
             advice += ", or set network.filter to false if a firewall keeps other hosts from the nodes"
-    if finding.name == port_filter.NAME:
+    if finding.name == filter_checks.NAME:
         # Unlike `apply`, it also brings nft into the containers.
         advice = advice.replace(FILTER_COMMAND, "yrnode deploy --filter")
     if subject in _OF_DATASYSTEM or (subject == "bin.dscli" and finding.was_searched):

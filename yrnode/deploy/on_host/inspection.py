@@ -35,7 +35,8 @@ from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.security import keep_generated_key
 from yrnode.node.revisions.startup import find_local_config, keep_reading
 from yrnode.process.lock import LOCK_FILE, is_node_locked
-from yrnode.programs.base.preflight import port_filter, ports
+from yrnode.programs import filter_checks
+from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import DriverReport, Finding, Severity, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
@@ -194,7 +195,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     findings += unused_copies
     if os.geteuid() != 0:
         # `init` may run without root, which only the test of the rules needs.
-        findings += (finding for finding in port_filter.check_installation(context) if finding.missing_key)
+        findings += (finding for finding in filter_checks.check_installation(context) if finding.missing_key)
     if request.is_beside_daemon and not request.is_trial:
         # The node's own ranks use the NPUs.
         findings = [f for f in findings if (f.name, f.severity) != (npus.NAME, Severity.EXPECTED)]

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from yrnode.config import port_filter
 from yrnode.config.paths import PORT_FILTER_FILE
-from yrnode.programs.base.filter_rules import FilterRules, Nft
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.filter_rules import FilterRules, Nft
 
 NAME = "port filter"
 

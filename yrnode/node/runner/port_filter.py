@@ -32,8 +32,8 @@ from yrnode.node.problems import report_problems
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.revision_sync import is_etcd_trusted
-from yrnode.programs.base.filter_rules import MEMORY_MINUTES, FilterRules, Nft, Subnet
-from yrnode.programs.base.preflight.port_filter import advise_on_error
+from yrnode.programs.filter_checks import advise_on_error
+from yrnode.programs.filter_rules import MEMORY_MINUTES, FilterRules, Nft, Subnet
 from yrnode.programs.specs import list_external_hosts
 from yrnode.store.saved_file import SavedFile
 from yrnode.telemetry.events import EventLog
