@@ -103,7 +103,9 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         config["notices"].append(describe_open_etcd(is_external=not rendered.list_nodes(ETCD_COMPONENT)))
     if revisions.of_router and revisions.of_router.is_entry_open:
         config["notices"].append(describe_open_entry())
-    if rendered and rendered.has_open_ports:
+    changes = (change for status in statuses if status.is_pending for change in status.changes)
+    awaits_filter = any(change.key == "network.filter" and change.new_value for change in changes)
+    if awaits_filter or (rendered and rendered.has_open_ports):
         config["notices"].append(describe_open_ports())
     return config
 

@@ -3,7 +3,7 @@
 import contextlib
 import os
 from collections.abc import Mapping
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import ip_address
 from pathlib import Path
 
 from yrnode.config.characters import describe_character, find_misleading_character
@@ -33,18 +33,20 @@ def list_interfaces() -> dict[str, tuple[str, ...]]:
 
 
 def list_own_addresses() -> list[str]:
-    """Return the addresses from which this host may connect to another one, those of IPv4 first.
+    """Return the addresses from which this host may connect to another one.
 
-    An interface with only a link-local address is left out, because each container adds one.
+    Interfaces with many addresses are last, because Kubernetes gives one those of all its services. An interface with
+    only a link-local address is left out, because each container adds one.
     """
     import psutil
 
-    found: set[IPv4Address | IPv6Address] = set()
+    by_interface = []
     for entries in psutil.net_if_addrs().values():
         own = [ip_address(e.address.partition("%")[0]) for e in entries if e.family.name in ("AF_INET", "AF_INET6")]
         if any(each.version == 4 or not each.is_link_local for each in own):
-            found.update(each for each in own if not each.is_loopback)
-    return [str(each) for each in sorted(found, key=lambda each: (each.version, int(each)))]
+            by_interface.append(sorted(str(each) for each in own if not each.is_loopback))
+    by_interface.sort(key=lambda addresses: (len(addresses), addresses))
+    return list(dict.fromkeys(address for addresses in by_interface for address in addresses))
 
 
 def identify_node(cluster: Cluster, name: str | None = None, *, prefer_saved: bool = False) -> str:

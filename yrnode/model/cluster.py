@@ -138,7 +138,7 @@ class NodeRegistration:
     relay_keys: Name = ""
     """The digest of the named keys that its relay accepts. Empty without a relay, or while that is unknown."""
     addresses: tuple[Name, ...] = ()
-    """Those of all its network interfaces, for the port filter of the other nodes."""
+    """The addresses of all its network interfaces, for the port filter of the other nodes."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "start_command")

@@ -202,7 +202,8 @@ def _derive_spec(rank: ComponentSpec) -> ComponentSpec:
     directory = rank.working_dir.with_name(get_standby_name(rank.working_dir.name))
     log_file = rank.log_file.with_name(f"{directory.name}.log")
     name = get_standby_name(rank.name)
-    return ComponentSpec(name, "standby", rank.tier, (), {}, directory, log_file, account=rank.account)
+    standby = ComponentSpec(name, "standby", rank.tier, (), {}, directory, log_file)
+    return replace(standby, account=rank.account, filter_group=rank.filter_group)
 
 
 def _compute_digests(rank: ComponentSpec) -> dict[str, str]:

@@ -21,7 +21,7 @@ def check_installation(context: PreflightContext) -> list[Finding]:
     nft = Nft.find(host.cluster, host.caller_env)
     rules = FilterRules(host.cluster.cluster, host.node, hosts=frozenset(), open_ports=frozenset({1}))
     if not (error := nft.load_rules(rules, only_test=True)):
-        return [Finding.ok(NAME, "only the cluster reaches its inner ports")]
+        return [Finding.ok(NAME, "the kernel accepts its rules")]
     found = Finding.start_blocker(NAME, f"the inner ports cannot be closed: {error}", advice=advise_on_error(nft))
     found = replace(found, component=NAME)
     if not nft.is_installed:

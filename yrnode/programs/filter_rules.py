@@ -125,7 +125,7 @@ def describe_group_obstacle() -> str:
 def add_filter_group(host: Host, spec: ComponentSpec) -> ComponentSpec:
     """Return a component with inner ports as it runs behind the filter, if its revision has that.
 
-    Each user gets its own group ID, because the group may read the files that the component creates.
+    The group ID depends on the user, because the group may read the files that the component creates.
     """
     if not has_filter(host.cluster):
         return spec
@@ -139,11 +139,13 @@ def format_rules(rules: FilterRules) -> str:
     groups = get_node_groups(rules.cluster, rules.node)
     is_reply = f'tcp flags & (syn | ack) == syn | ack oifname != "lo" meta skgid {groups[0]}-{groups[-1]}'
     is_reply += f" tcp sport != {_format_set(sorted(rules.open_ports))}" if rules.open_ports else ""
+    is_request = 'tcp flags & (syn | ack) == syn iifname != "lo"'
     kept = f"timeout {MEMORY_MINUTES}m"
     # nft 0.9.8 crashes unless the sets are in the first declaration of the table.
     return f"""\
 table {rules.table} {{
-    set probed {{ type inet_service; flags dynamic, timeout; size 65536; }}
+    set probed4 {{ type ipv4_addr . inet_service; flags dynamic, timeout; size 4096; }}
+    set probed6 {{ type ipv6_addr . inet_service; flags dynamic, timeout; size 4096; }}
     set dropped4 {{ type ipv4_addr . inet_service; flags dynamic, timeout; size 256; }}
     set dropped6 {{ type ipv6_addr . inet_service; flags dynamic, timeout; size 256; }}
 }}
@@ -154,7 +156,8 @@ table {rules.table} {{
     chain allow_source {{
 {_format_hosts(rules.hosts, "saddr")}    }}
     chain reply {{
-        update @probed {{ tcp sport timeout 3s }}
+        update @probed4 {{ ip saddr . tcp sport timeout 3s }}
+        update @probed6 {{ ip6 saddr . tcp sport timeout 3s }}
         update @dropped4 {{ ip daddr . tcp sport {kept} }}
         update @dropped6 {{ ip6 daddr . tcp sport {kept} }}
         drop
@@ -172,7 +175,8 @@ table {rules.table} {{
     }}
     chain input {{
         type filter hook input priority 0;
-        tcp flags & (syn | ack) == syn iifname != "lo" tcp dport @probed jump request
+        {is_request} ip daddr . tcp dport @probed4 jump request
+        {is_request} ip6 daddr . tcp dport @probed6 jump request
     }}
 }}
 """

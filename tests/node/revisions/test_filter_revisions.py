@@ -2,15 +2,20 @@
 
 from dataclasses import replace
 from ipaddress import ip_network
+from socket import AF_INET, AF_INET6
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from tests.node.revisions.test_key_sources import IN_NETWORK, start_first
 from tests.node.revisions.test_stored_texts import EDIT, MIXED, StoredNode, store
 from tests.support.cluster_file import NO_FILTER, REMOVED
 from yrnode.api.config_status import build_config_status
+from yrnode.config.local_node import list_own_addresses
 from yrnode.config.port_filter import FILTER_COMMAND, FILTER_GROUPS, get_node_groups, has_filter, list_open_ports
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.facts import NodeAbsence
 from yrnode.model.revision import CurrentRevision
 from yrnode.node.runner.port_filter import describe_dropped
 from yrnode.policy.revisions.current import should_store_current
@@ -184,3 +189,37 @@ def test_check_names_inner_ports_without_the_filter(tmp_path, changes, severity,
     context = PreflightContext(library.renderer.create_host(library.current, library.current.cluster), ())
     (found,) = check_inner_ports(context)
     assert (found.severity, text in found.line) == (severity, True)
+
+
+@pytest.mark.parametrize("is_rolled_out", [False, True])
+def test_the_notice_stays_until_the_rollout(tmp_path, is_rolled_out):
+    first, second = store(UNTRUSTED), replace(store(UNTRUSTED, 2), is_filtered=True)
+    node = StoredNode(tmp_path, first, second)
+    node.current = second if is_rolled_out else first
+    node.files.save_state(replace(node.files.load_state(), installed={"serve": node.current.id}))
+    notices = build_config_status(node.open_sync().node_state.create_snapshot(0.0))["notices"]
+    assert any(notice["kind"] == "open-ports" for notice in notices) != is_rolled_out
+
+
+@pytest.mark.parametrize(("changes", "warns"), [(EDIT, False), ({"nodes.d.address": "192.0.2.4"}, True)])
+def test_a_plan_names_the_absent_nodes_that_would_drop_a_new_one(tmp_path, changes, warns):
+    node = StoredNode(tmp_path, replace(store(IN_NETWORK), is_filtered=True))
+    sync = node.open_sync()
+    sync.node_state.absent_nodes = {"c": NodeAbsence(0.0)}
+    warnings = node.compare(IN_NETWORK | changes, sync=sync)["warnings"]
+    assert ("the port filter of c drops connections from d until" in str(warnings)) == warns
+
+
+def test_real_interfaces_are_published_first(monkeypatch):
+    def create(*addresses):
+        return [SimpleNamespace(family=AF_INET6 if ":" in each else AF_INET, address=each) for each in addresses]
+
+    services = [f"10.96.0.{host}" for host in range(1, 200)]
+    interfaces = {
+        "lo": create("127.0.0.1", "::1"),
+        "kube-ipvs0": create(*services),
+        "veth1": create("fe80::2%veth1"),
+        "eth1": create("192.168.1.5", "fe80::1%eth1"),
+    }
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: interfaces)
+    assert list_own_addresses() == ["192.168.1.5", "fe80::1", *sorted(services)]

@@ -13,6 +13,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import describe_default_change, describe_opening
 from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
+from yrnode.config.port_filter import has_filter
 from yrnode.config.redacted_values import reject_lost_secrets, reject_redacted_values
 from yrnode.config.yaml import parse_yaml
 from yrnode.interface.doc import Doc
@@ -143,7 +144,7 @@ async def apply_revision(
         doubts = (await asyncio.to_thread(renderer.parse_file, revision, request.file)).warnings
         await reject_unsafe_members(current.cluster, new.cluster, request.file, snapshot)
         warnings += await list_version_warnings(current.cluster, new.cluster)
-        warnings += list_mount_warnings(snapshot)
+        warnings += list_mount_warnings(snapshot) + _list_filter_warnings(current.cluster, new.cluster, snapshot)
         if is_changed:
             warnings += await asyncio.to_thread(list, list_key_warnings(renderer, new, current, known))
         answer: ComparisonJson = {
@@ -166,6 +167,16 @@ async def apply_revision(
         await sync.store.remove_old_revisions(policy.list_needed_revisions(state.create_snapshot(0.0)))
     applied: AppliedJson = {**answer, **await _wait_for_answers(sync, new.revision.id, tuple(new.cluster.nodes))}
     return applied
+
+
+def _list_filter_warnings(old: Cluster, new: Cluster, snapshot: Snapshot) -> list[str]:
+    """Warn that the port filter of an absent daemon keeps its hosts."""
+    added = [*(name for name in new.nodes if name not in old.nodes), *{*new.network.allow} - {*old.network.allow}]
+    absent = [name for name in snapshot.absent_nodes if name in old.nodes and name in new.nodes]
+    if not (added and absent and has_filter(old)):
+        return []
+    problem = f"the port filter of {shorten_names(absent)} drops connections from {shorten_names(sorted(added))}"
+    return [f"{WARNING_MARK}{problem} until yrnode runs there again; start it first if its components still run"]
 
 
 async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> list[str]:

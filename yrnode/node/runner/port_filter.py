@@ -40,7 +40,7 @@ from yrnode.telemetry.events import EventLog
 from yrnode.util import threads
 
 PERIOD_S = 1.0
-"""For new addresses of other nodes. A dropped connection request is repeated after about this time."""
+"""How often new addresses are looked for. A client repeats a dropped connection request after about this time."""
 VERIFY_PERIOD_S = 5.0
 LOOKUP_PERIOD_S = 60.0
 LOOKUP_TIMEOUT_S = 2.0
@@ -158,7 +158,7 @@ class PortFilter:
         """Load the rules unless the kernel has them, and save their addresses. Blocks."""
         nft = Nft.find(self._library.current.cluster, self._library.renderer.caller_env)
         is_present = True
-        # A busy host is no sign that the rules are gone.
+        # A timeout on a busy host does not mean that the rules are gone.
         with contextlib.suppress(TimeoutError):
             is_present = self._read_dropped(nft, rules)
         if not is_present or rules != self._installed:
@@ -190,7 +190,8 @@ class PortFilter:
     async def _look_up_external_hosts(self) -> None:
         """Resolve them for each new revision, and once in each period. A name without a result keeps its last one."""
         revisions = self._state.revisions
-        subject = revisions.current, set(revisions.rendered), time.monotonic() // LOOKUP_PERIOD_S
+        period = time.monotonic() // LOOKUP_PERIOD_S
+        subject = revisions.current, set(revisions.rendered), revisions.replacements, period
         if self._lookup is None and subject != self._looked_up_for:
             self._looked_up_for = subject
             specs = [spec for rendered in revisions.rendered.values() for spec in rendered.specs]
@@ -203,20 +204,25 @@ class PortFilter:
             self._known = replace(self._known, external=lookup.result())
 
     async def _remove_rules(self) -> None:
-        cluster = self._library.current.cluster
-
-        def remove() -> None:
-            nft = Nft.find(cluster, self._library.renderer.caller_env)
-            if not nft.delete_rules(cluster.cluster, self._state.node_name):
-                self._path.unlink(missing_ok=True)
-
+        """Delete the table. A failure matters only while a process has the filter's group ID."""
         if self._had_filter:
-            await asyncio.to_thread(remove)
+            self._failure = await asyncio.to_thread(self._delete_table)
+            if self._failure and any(view.pid and view.spec.filter_group for view in self._state.components.values()):
+                return
         self._had_filter = False
         self._forget_rules()
 
+    def _delete_table(self) -> Cause | None:
+        cluster = self._library.current.cluster
+        nft = Nft.find(cluster, self._library.renderer.caller_env)
+        if error := nft.delete_rules(cluster.cluster, self._state.node_name):
+            advice = "roll out the revision, which takes the components out of the filter"
+            return Cause(Reason.PORT_FILTER, f"the port filter cannot be removed: {error}", advice)
+        self._path.unlink(missing_ok=True)
+        return None
+
     def _list_ready_instances(self) -> dict[tuple[str, str], ComponentView]:
-        """List by name and ID those behind the filter."""
+        """List the ready instances behind the filter, by component and ID."""
         views = (view for view in self._state.components.values() if view.state is ComponentState.READY)
         return {(view.name, view.instance): view for view in views if view.spec.filter_group}
 
@@ -232,9 +238,9 @@ class PortFilter:
         if self._failure:
             found["missing"] = self._failure
         elif time.monotonic() - self._removed_at < MEMORY_MINUTES * 60:
-            advice = "find what runs `nft flush ruleset`, such as nftables.service; a stranger may still be connected"
+            advice = "find what deletes all tables, such as nftables.service; another host may still be connected"
             found["removed"] = Cause(
-                Reason.PORT_FILTER, "the port filter was removed, and is installed again", advice
+                Reason.PORT_FILTER, "the port filter was removed, and yrnode has reinstalled it", advice
             )
         if self._dropped:
             found["dropped"] = describe_dropped(self._dropped)
@@ -252,7 +258,7 @@ def describe_dropped(connections: Sequence[tuple[str, int]]) -> Cause:
 
 
 def _parse_subnets(hosts: Iterable[str]) -> Iterable[Subnet]:
-    """Skip what is no address, so that nothing else from etcd reaches the rules."""
+    """Skip invalid addresses, so that nothing else from etcd reaches the rules."""
     for host in hosts:
         with contextlib.suppress(ValueError):
             yield ipaddress.ip_network(host.partition("%")[0])
@@ -280,6 +286,6 @@ def _find_unfiltered_listener(view: ComponentView) -> Cause | None:
                 continue
             for each in process.net_connections("tcp"):
                 if each.status == psutil.CONN_LISTEN and not ipaddress.ip_address(each.laddr[0]).is_loopback:
-                    detail = f"pid {process.pid} has changed its group ID; replace sudo or su in a wrapper by `user`"
+                    detail = f"pid {process.pid} has another group ID; remove sudo or su from its wrapper"
                     return Cause(Reason.PORT_FILTER, "has inner ports that the filter misses", detail, view.name)
     return None
