@@ -2,22 +2,31 @@
 
 import contextlib
 import json
+import os
+import pwd
+import signal
 import socket
+import stat
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
 import psutil
 import pytest
 
+from tests.node.test_accounts import shared_memory
 from tests.support import netns
+from tests.support.accounts import opened, system_users
 from tests.support.cluster_file import REMOVED, cluster_file
 from tests.support.node import manage
+from tests.support.rank_client import ask
 from tests.support.releases import LAST_RELEASE
-from tests.support.revisions import apply_changes, run_command
+from tests.support.revisions import apply_changes, change_file, run_command
 from tests.support.several_routers import find_programs
 from tests.support.waiting import scale
 from tests.upgrade.upgraded_node import UpgradedNode, list_pending
+from yrnode.config.port_filter import FILTER_GROUPS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 N0, N1, STRANGER = netns.address(0), netns.address(1), netns.address(9)
@@ -29,6 +38,7 @@ server = socket.create_server(("::", int(sys.argv[1])), family=socket.AF_INET6, 
 while True:
     server.accept()[0].close()
 """
+DEVICE_GROUP = 4711
 
 
 def create_file(**changes):
@@ -189,3 +199,48 @@ def test_an_upgraded_cluster_gets_it_by_one_command():
         wait_until_open(cluster, "n1", POOL_PORT)
         assert_closed(cluster)
         assert "service/serve/own" in n0.wait("the report", lambda: find_problem(n0, "port-filter"))
+
+
+def create_group_files(directory, user):
+    """Create a device for a supplementary group and weights for the primary one, which each rank opens."""
+    device, weights = directory / "device", directory / "weights"
+    os.mknod(device, stat.S_IFCHR, os.stat(os.devnull).st_rdev)
+    weights.touch()
+    for path, group in ((device, DEVICE_GROUP), (weights, pwd.getpwnam(user).pw_gid)):
+        os.chown(path, 0, group)
+        path.chmod(0o660)
+    (directory / "group").write_text(f"{Path('/etc/group').read_text()}npu:x:{DEVICE_GROUP}:{user}\n")
+    (directory / "site").mkdir()
+    (directory / "site/sitecustomize.py").write_text(f"kept = open('{device}', 'r+b', 0), open('{weights}')")
+    return {device, weights}
+
+
+def test_a_rank_and_its_standby_keep_the_access_of_their_user():
+    user, rank = system_users()[0], "rank/serve/0"
+    file = cluster_file(1, cache=True, at=netns.address, first=21000)
+    file = file.changed({"network.filter": REMOVED, "bin.nft": find_programs()["nft"]})
+    with manage(netns.NetCluster(file, ["n0"]), start=False) as cluster:
+        node = cluster["n0"]
+        files = create_group_files(node.dir, user)
+        keys = {"user": user, "standby": True, "env.PYTHONPATH": node.dir / "site"}
+        change_file(node, {f"groups.serve.{key}": value for key, value in keys.items()})
+        with_group = ["sh", "-c", 'mount --bind "$0" /etc/group && exec "$@"', node.dir / "group"]
+        node.start(prefix=[*opened(node), *with_group])
+
+        def check_rank():
+            node.wait_ready()
+            process = psutil.Process(node.pids()[rank])
+            assert process.username() == user
+            assert process.gids().effective in FILTER_GROUPS
+            assert files <= {link.resolve() for link in Path(f"/proc/{process.pid}/fd").iterdir()}
+            with node.namespace.entered():
+                ask(f"http://{N0}:{RANK_PORT}", 10)
+            node.wait("the worker's memory", lambda: shared_memory(process.pid))
+            assert not node.status()["problems"]
+
+        check_rank()
+        node.wait("the standby", lambda: (node.component(rank)["standby"] or {}).get("state") == "waiting")
+        standby = node.component(rank)["standby"]["pid"]
+        os.kill(node.pids()[rank], signal.SIGKILL)
+        node.wait("the next rank", lambda: node.pids()[rank] == standby)
+        check_rank()

@@ -82,20 +82,24 @@ class Switch:
         for i, name in enumerate(names):
             self.add_host(name, address(i))
 
-    def add_host(self, name: str, host_address: str, of_pid: str = "") -> Namespace:
+    def add_host(self, name: str, host_address: str, of_pid: str = "", nic: str = "eth0") -> Namespace:
+        """`of_pid`: a process of an existing host, which gets a further interface."""
         host = self.nodes[name] = Namespace(of_pid)
-        self._middle.run("ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", str(host.pid))
+        self._middle.run("ip", "link", "add", name, "type", "veth", "peer", "name", nic, "netns", str(host.pid))
         self._middle.run("ip", "link", "set", name, "master", "br0", "up")
         host.run("ip", "link", "set", "lo", "up")
-        host.run("ip", "address", "add", f"{host_address}/24", "dev", "eth0")
-        host.run("ip", "link", "set", "eth0", "address", get_mac(name), "up")
+        host.run("ip", "address", "add", f"{host_address}/24", "dev", nic)
+        host.run("ip", "link", "set", nic, "address", get_mac(name), "up")
         return host
 
     def reset_host(self, name: str, host_address: str) -> Namespace:
         """Give a host the network of a new boot: without its sockets, and without addresses that it has added."""
-        self._middle.run("ip", "link", "delete", name)
-        self.nodes[name].close()
+        self.remove_host(name)
         return self.add_host(name, host_address)
+
+    def remove_host(self, name: str) -> None:
+        self._middle.run("ip", "link", "delete", name)
+        self.nodes.pop(name).close()
 
     def cut(self, name: str) -> None:
         """From here on every packet from and to the node is lost; its link stays up."""
