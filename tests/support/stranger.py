@@ -9,7 +9,10 @@ import sys
 import tempfile
 
 TIMEOUT_S = 30
+CONNECT_TIMEOUT_S = 4
+"""The kernel completes a connection, however busy its listener is."""
 UNREACHABLE = "unreachable"
+DROPPED = "dropped"
 REJECTED = "rejected"
 COMPLETION = {"prompt": "Hello", "max_tokens": 1}
 REQUESTS = {
@@ -61,9 +64,11 @@ def use_cache(host, port):
 
 def try_port(kind, host, port):
     try:
-        socket.create_connection((host, port), TIMEOUT_S).close()
+        socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
     except ConnectionRefusedError:
         return UNREACHABLE
+    except TimeoutError:
+        return DROPPED
     if kind == "cache":
         return use_cache(host, port)
     return send_requests(kind, host, port) if kind in REQUESTS else "connects"
