@@ -188,7 +188,7 @@ def test_an_upgraded_cluster_gets_it_by_one_command():
         pids = cluster.pids()
         for node in cluster.nodes.values():
             node.upgrade()
-        n0.wait("one version", lambda: len(set(n0.status()["versions"]["nodes"].values())) == 1)
+        n0.wait("one version", lambda: list(n0.status()["versions"]["nodes"].values()) == [["n0", "n1"]])
         apply_changes(n0, {"restarts.max_delay": "77s"})
         assert (list_pending(n0), cluster.pids(), run_nft(cluster, "n0", "list ruleset")) == ([], pids, "")
         wait_until_open(cluster, "stranger", POOL_PORT)
