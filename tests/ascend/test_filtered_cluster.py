@@ -165,7 +165,7 @@ def test_a_group_a_transfer_and_a_hit_use_the_second_interfaces(stack, nodes):
         connections = nodes.list_sockets(name, "established")
         programs |= {program for port, peer, program in connections if port in ports and SECOND in peer}
     print(f"programs that have accepted a connection from a second interface: {sorted(programs)}")
-    for expected in ("VLLM::EngineCor", "VLLM::Worker", "datasystem_work", "datasystem_coor"):
+    for expected in ("VLLM::DPCoord", "VLLM::Worker", "datasystem_work", "datasystem_coor"):
         assert any(program.startswith(expected) for program in programs)
 
 
