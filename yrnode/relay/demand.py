@@ -58,6 +58,8 @@ class Demand(Struct, frozen=True):
     """The rank or the router that has rejected the request, if it is now tried on another replica."""
     ignores_avoidance: bool = False
     """Whether the request may go to an avoided replica, and so show whether that has recovered."""
+    has_several_choices: bool = False
+    """Whether `n` is anything but 1. vLLM also reads it from a text or a float."""
 
     @property
     def load(self) -> int:
@@ -113,6 +115,7 @@ def read_demand(
         has_side_effects=_has_side_effects(path, fields),
         names_blocks=isinstance(transfer, dict) and bool(transfer.get("remote_block_ids")),
         sequences=_count_sequences(fields, prompts),
+        has_several_choices=fields.get("n") not in (None, 1, "1"),
     )
 
 

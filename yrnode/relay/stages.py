@@ -2,6 +2,7 @@
 
 vllm-router gives such a request to any rank as an ordinary prompt, and the decode ranks of some models die of that.
 Every router passes one handoff for a request, so decode would use the KV blocks of its first prompt for all others.
+Several choices share that handoff too, and prefill frees its blocks when the first one has fetched them.
 """
 
 from __future__ import annotations
@@ -26,6 +27,9 @@ def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]
     if table.has_prefill and demand.prompts > 1:
         reason = f"the request has {demand.prompts} prompts, but the router carries only one from prefill to decode"
         raise RelayError(400, _CODE, f"{reason}; send one request for each prompt")
+    if table.has_prefill and demand.has_several_choices:
+        reason = "the request has several choices, but the router carries only one from prefill to decode"
+        raise RelayError(400, _CODE, f"{reason}; send one request for each choice, or use router.kind: relay")
     if table.has_prefill and demand.names_blocks:
         # A proxy passes them on if prefill returns none, and they may be the blocks of another client's prompt.
         raise RelayError(400, "reserved_argument", "kv_transfer_params.remote_block_ids is reserved; remove it")
