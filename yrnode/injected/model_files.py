@@ -5,14 +5,17 @@ Reading all weights would take minutes, and the times of equal copies differ. So
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
+import math
 import os
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 _WEIGHT_FILE = re.compile(r"(?!training_args|optimizer|scheduler|scaler|rng_state).*\.(safetensors|bin|pt|pth|gguf)")
 """Matches the names of weight files, but not of training state, which may be copied to some machines only."""
@@ -26,6 +29,8 @@ _INDEX_FILES = "*.index.json"
 _OPTIONAL_WEIGHTS = "optional/**/*.safetensors"
 """The pattern of further weight files, which vllm-ascend reads although no index lists them."""
 _EXPERT = re.compile(r"experts\.\d+")
+_LAYER = re.compile(r"(?:model\.)?(?:language_model\.)?(?:model\.)?layers\.(\d+)\.")
+_DRAFT = re.compile(r"(?:^|\.)mtp[._]")
 _SAMPLE_BYTES = 4096
 _EVEN_SAMPLES = 16
 _SMALL_FILE_BYTES = 1 << 20
@@ -33,6 +38,13 @@ _MAX_HEADER_BYTES = 100_000_000
 """The largest header that the safetensors format allows."""
 _READERS = 8
 """The number of threads that read files, because a network file system needs a round trip for each small read."""
+
+
+class _Tensor(NamedTuple):
+    """One tensor of a model. `layout`: its name, type and shape."""
+
+    layout: str
+    sample: bytes
 
 
 def hash_model(path: Path) -> str:
@@ -45,6 +57,51 @@ def hash_weights(path: Path) -> tuple[str, str]:
     files = {name: file for name, file in list_model_files(path).items() if _is_weights(file)}
     sizes = sorted((name, file.stat().st_size) for name, file in files.items())
     return hashlib.sha256(json.dumps(sizes).encode()).hexdigest(), _hash_files(files)
+
+
+def hash_tensors(path: Path) -> tuple[str, str] | None:
+    """Return two digests that do not depend on the shards: of the tensors' layout, and of their content.
+
+    Draft layers are left out, because only one role may have them. None unless all weights are in safetensors files.
+    """
+    files = [file for file in list_model_files(path).values() if _is_weights(file)]
+    if not files or any(file.suffix != ".safetensors" for file in files):
+        return None
+    try:
+        with ThreadPoolExecutor(_READERS) as readers:
+            by_file = readers.map(partial(_sample_tensors, layer_count=_read_layer_count(path)), files)
+            tensors = sorted(tensor for found in by_file for tensor in found)
+    except (ValueError, LookupError, TypeError, AttributeError):
+        return None
+    layout = hashlib.sha256("\n".join(tensor.layout for tensor in tensors).encode()).hexdigest()
+    content = hashlib.sha256(b"".join(tensor.sample for tensor in tensors)).hexdigest()
+    # Without tensors, only the metadata identify a model.
+    return layout, content if tensors else hash_weights(path)[1]
+
+
+def _read_layer_count(path: Path) -> float:
+    """Return the number of the model's own layers. Those after them are draft layers."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        config = json.loads((path / "config.json").read_bytes())
+        return int(config.get("text_config", config)["num_hidden_layers"])
+    return math.inf
+
+
+def _sample_tensors(path: Path, layer_count: float) -> list[_Tensor]:
+    """Return the tensors of a safetensors file. Of the experts, only the first of each layer has a sample."""
+    found = []
+    with path.open("rb") as file:
+        header = _read_header(file)
+        for name, tensor in json.loads(header).items():
+            layer = _LAYER.match(name)
+            if name == "__metadata__" or _DRAFT.search(name) or (layer and int(layer[1]) >= layer_count):
+                continue
+            start, end = tensor["data_offsets"]
+            expert = _EXPERT.search(name)
+            size = min(end - start, _SAMPLE_BYTES) if not expert or expert[0] == "experts.0" else 0
+            sample = os.pread(file.fileno(), size, 8 + len(header) + (start + end - size) // 2) if size else b""
+            found.append(_Tensor(f"{name} {tensor['dtype']} {tensor['shape']}", sample))
+    return found
 
 
 def _hash_files(files: dict[str, Path]) -> str:

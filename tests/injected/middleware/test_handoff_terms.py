@@ -81,6 +81,54 @@ def test_only_other_content_in_the_same_files_is_refused(tmp_path, caplog, files
     assert decode.is_refused() == (OTHER_WEIGHTS in caplog.text) == is_refused
 
 
+def shard(tensors, count=1, dtype="U8", **metadata):
+    """Return the files of a model with two layers, whose tensors are in `count` safetensors files."""
+    files = {"config.json": b'{"num_hidden_layers": 2}'}
+    for number in range(count):
+        header, data = {"__metadata__": metadata}, b""
+        for name, content in list(tensors.items())[number::count]:
+            header[name] = {"dtype": dtype, "shape": [len(content)], "data_offsets": [len(data), len(data + content)]}
+            data += content
+        text = json.dumps(header).encode()
+        files[f"{number}-of-{count}.safetensors"] = len(text).to_bytes(8, "little") + text + data
+    return files
+
+
+BASE = {f"model.layers.1.experts.{number}.w": bytes([number]) * 9000 for number in range(3)} | {"norm": b"12"}
+TUNED, TUNED_EXPERT = BASE | {"norm": b"13"}, BASE | {"model.layers.1.experts.0.w": b"x" * 9000}
+DRAFTS = {"model.layers.2.w": b"3", "mtp.layers.0.w": b"4"}
+
+
+@pytest.mark.parametrize(
+    ("files", "is_refused"),
+    [
+        pytest.param(shard(BASE, 3), False, id="other shards"),
+        pytest.param(shard(dict(reversed(BASE.items())), saved="2"), False, id="another order and other metadata"),
+        pytest.param(shard(BASE | DRAFTS, 2), False, id="draft layers"),
+        pytest.param(shard(TUNED, dtype="I8"), False, id="another quantization"),
+        pytest.param(shard(TUNED, saved="1"), True, id="a fine-tune"),
+        pytest.param(shard(TUNED, 3), True, id="a fine-tune in other shards"),
+        pytest.param(shard(TUNED_EXPERT, 2), True, id="a fine-tune of the experts"),
+        pytest.param(shard(TUNED, saved="1", by="me"), True, id="a fine-tune with further metadata"),
+        pytest.param(shard(TUNED | DRAFTS), True, id="a fine-tune with draft layers"),
+    ],
+)
+def test_tensors_are_compared_however_they_are_sharded(tmp_path, files, is_refused):
+    decode = Scheduler(tmp_path / "decode", files)
+    decode.submit(PROMPT, Scheduler(tmp_path / "prefill", shard(BASE, saved="1")).hand_off())
+    assert decode.is_refused() == is_refused
+
+
+@pytest.mark.parametrize(("tensors", "is_refused"), [(BASE, False), (TUNED, True)])
+def test_a_prefill_of_the_last_release_is_compared_by_its_files(tmp_path, tensors, is_refused):
+    handoff = Scheduler(tmp_path / "prefill", shard(BASE)).hand_off()
+    for key in ("layout", "tensors"):
+        handoff[KEY].pop(key, None)
+    decode = Scheduler(tmp_path / "decode", shard(tensors))
+    decode.submit(PROMPT, handoff)
+    assert decode.is_refused() == is_refused
+
+
 @pytest.mark.parametrize(
     ("tokens", "is_refused"), [(PROMPT, False), ([*PROMPT, 4], False), ([*PROMPT, 4, 5], True), ([1, 2, 4], True)]
 )

@@ -18,7 +18,7 @@ from yrnode.injected.hooks import wrap_method
 from yrnode.injected.middleware import connectors, pushed_transfers
 from yrnode.injected.middleware.handoffs import hash_prompt
 from yrnode.injected.middleware.schedulers import list_connectors
-from yrnode.injected.model_files import hash_weights
+from yrnode.injected.model_files import hash_tensors, hash_weights
 
 log = logging.getLogger("vllm.yrnode")
 
@@ -41,6 +41,10 @@ class Terms(TypedDict, total=False):
     """A digest of the names and sizes of the weight files."""
     weights: str
     """A digest of samples of these files."""
+    layout: str
+    """A digest of the names, types and shapes of the tensors, if the files are safetensors."""
+    tensors: str
+    """A digest of samples of these tensors."""
     prompt: str
     """The checksum of the prompt's tokens."""
     valid_s: float
@@ -50,17 +54,24 @@ class Terms(TypedDict, total=False):
 def describe_weights(model: Path) -> Terms:
     try:
         files, weights = hash_weights(model)
+        of_tensors = hash_tensors(model)
     except OSError as e:
         log.warning("yrnode: the weights of prefill and decode are not compared: %s", e)
         return {}
-    return {"files": files, "weights": weights}
+    terms: Terms = {"files": files, "weights": weights}
+    if of_tensors:
+        terms["layout"], terms["tensors"] = of_tensors
+    return terms
 
 
 def has_other_weights(own: Terms, offered: Terms) -> bool:
-    """Whether the two have the same files with another content, as two fine-tunes of one model have.
+    """Whether the two have the same tensors with another content, as two fine-tunes of one model have.
 
-    Files with other names or sizes say nothing: the roles may differ in their quantization, or in a draft layer.
+    Other types or shapes show nothing, because the roles may differ in their quantization. If the tensors of one are
+    not known, their files are compared.
     """
+    if "layout" in own and "layout" in offered:
+        return offered["layout"] == own["layout"] and offered.get("tensors") != own.get("tensors")
     return offered.get("files") == own.get("files") and offered.get("weights") != own.get("weights")
 
 
