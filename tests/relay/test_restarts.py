@@ -18,6 +18,7 @@ from tests.support.restart_load import restart_under_load
 from tests.support.revisions import SHORT_TRAFFIC_CHECK, change_file
 from tests.support.sdk_clients import KEY
 from tests.support.waiting import until
+from yrnode.relay.server import KEEP_ALIVE_LINGER_S
 
 pytestmark = pytest.mark.long
 REQUEST = {"model": "tiny", "prompt": "a", "max_tokens": 4, "ignore_eos": True}
@@ -176,6 +177,26 @@ async def test_a_leaving_relay_obeys_a_revocation_and_ends_its_requests_after_th
                 assert (response.status, response.headers["Connection"]) == (401, "close")
             assert (await endless).error["code"] == "relay_restarted"
             await until(lambda: have_ended(earlier))
+
+
+async def test_a_replaced_relay_that_was_paused_completes_the_requests_on_its_connections():
+    with relayed({"blue": GROUP}) as node:
+        node.wait_for_state()
+        earlier = list_relay_processes(node)
+        async with open_client() as kept:
+            kept.connector._keepalive_timeout = 600
+            assert is_whole(await read_stream(kept, node.url, REQUEST), REQUEST)
+            restart = asyncio.create_task(run_cli(node, "restart", "router", "--yes"))
+            await until(lambda: node.pids()["router"] != earlier[0].pid)
+            for process in earlier:
+                process.suspend()
+            stream = asyncio.create_task(read_stream(kept, node.url, LONG))
+            await asyncio.sleep(KEEP_ALIVE_LINGER_S + 1)
+            for process in earlier:
+                process.resume()
+            assert is_whole(await stream)
+            assert (await restart).returncode == 0
+        await until(lambda: have_ended(earlier), 60)
 
 
 async def test_a_frozen_process_of_a_replaced_relay_is_killed_and_a_terminated_one_is_replaced():
