@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,7 @@ PROOF_EVENTS = 8
 _STEP_MARK = marks.PREFIX + b"["
 _MARK_AT = len(marks.PREFIX)
 _OPENING_EVENTS = (b"event: message_start\n", b"event: response.created\n", b"event: response.in_progress\n")
+_BLOCK_END = re.compile(rb"\n\r?\n")
 _BUSY = 429
 
 
@@ -54,7 +56,7 @@ class EventStreamReader:
         self._has_end_mark = False
         self._is_complete = False
         self._held: list[bytes] = []
-        self._rest = b""
+        self._rest = bytearray()
         """The received beginning of an event or a mark that is not complete yet."""
 
     @property
@@ -115,8 +117,15 @@ class EventStreamReader:
 
     def _read_blocks(self, data: bytes) -> int:
         """Parse received bytes into events and marks, and return how many of the held events the client may get."""
-        blocks = (self._rest + data).replace(b"\r\n", b"\n").split(b"\n\n")
-        self._rest = blocks.pop()
+        if self._rest:
+            # A large event is copied only once, when its end arrives.
+            has_ended = _BLOCK_END.search(self._rest[-2:] + data)
+            self._rest += data
+            if not has_ended:
+                return 0
+            data = bytes(self._rest)
+        blocks = data.replace(b"\r\n", b"\n").split(b"\n\n")
+        self._rest[:] = blocks.pop()
         safe = 0
         for block in blocks:
             if self._has_failed:
