@@ -9,9 +9,10 @@ import pytest
 from aiohttp import web
 
 from tests.relay.test_relay import SERVING, WHOLE, count_up, remove
+from tests.support.marked_streams import answer_request
 from tests.support.relay import relay_before
 from tests.support.waiting import until
-from yrnode.injected.middleware import marks
+from yrnode.injected.middleware import marks, switch
 from yrnode.relay.retry_budget import MAX_BURST
 
 ENGINE_DEAD = "The server had an error while processing your request."
@@ -160,6 +161,31 @@ async def test_the_second_error_is_passed_on_when_its_rank_answers(query):
         log = await relay.wait_for_log("request job_7 of client 127.0.0.1 lost: 500 upstream_error")
     assert (bad.result().status, sorted(seen)) == (500, ["blue", "green"])
     assert "secret" not in log
+
+
+async def test_an_error_in_the_middle_of_a_stream_is_passed_on_but_not_that_of_its_resumption(monkeypatch):
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+
+    async def rank(request):
+        body = await request.json()
+        if body["prompt"] != "tools":
+            return web.json_response({})
+        stream = answer_request("/v1/completions", body, "abcdefghijkl", fails_at=10)
+        text = b"it quotes the ticket" if marks.GUARD in body[marks.ARGUMENTS] else b"the tool parser has failed"
+        return web.Response(body=stream.replace(b"the engine has died", text), content_type="text/event-stream")
+
+    async def send_others():
+        await asyncio.gather(*(post(relay, str(number)) for number in range(24)))
+        return stream.done()
+
+    async with relay_before_ranks(rank) as relay:
+        body = {"model": "tiny", "prompt": "tools", "stream": True}
+        response = await relay.http.post(f"{relay.url}/v1/completions", json=body)
+        stream = asyncio.create_task(response.text())
+        await until(send_others)
+    *events, error = stream.result().removesuffix("data: [DONE]\n\n").strip().split("\n\n")
+    assert len(events) == 10
+    assert "the tool parser has failed" in error
 
 
 async def test_retries_beyond_the_budget_are_not_dropped():

@@ -90,7 +90,7 @@ class RelayAttempt:
         self._context = context
         self._client = client
         self._on_progress = on_progress
-        self._is_replay = client.writes > 0
+        self.is_replay = client.writes > 0
         self._upstream = Upstream(context, client, target) if target else None
 
     @property
@@ -232,7 +232,7 @@ class RelayAttempt:
             return classify_interruption(upstream.headers[INTERRUPTION_HEADER])
         if status == HTTPStatus.UNAUTHORIZED and self._is_key_changing:
             return AttemptOutcome.UNAVAILABLE
-        if self._is_replay and not is_retriable(status):
+        if self.is_replay and not is_retriable(status):
             return AttemptOutcome.REPLAY_REJECTED
         if self._upstream and self._context.continue_search(client, self._upstream.chosen, status):
             return AttemptOutcome.NOT_STORED
@@ -241,7 +241,7 @@ class RelayAttempt:
         body = self._take_counts(upstream, await self._hold_body(upstream))
         answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
         if is_retriable(status):
-            if not self._is_replay:
+            if not self.is_replay:
                 refuse_context_error(body)
             return self._record_error(answer)
         # In a comparison, no other client error may replace the first one.

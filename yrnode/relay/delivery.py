@@ -62,6 +62,8 @@ class RelayDelivery:
         Its removal is not blamed on the next attempt.
         """
         self._kept_target: Target | None = None
+        self._own_error: web.Response | None = None
+        """The rank's error in the last attempt that has not resumed a stream."""
         self._task = asyncio.current_task()
         self._cancellation: tuple[str, RelayError] | None = None
         """The outcome and the error with which the request is being cancelled."""
@@ -201,7 +203,9 @@ class RelayDelivery:
         diagnosis = await self._diagnose(attempt, outcome)
         cause = find_failure_cause(diagnosis.describe_failure(self._history.hung_groups))
         # The error of a resumed request may quote its ticket.
-        has_error = attempt.error is not None and not client.writes
+        if not attempt.is_replay:
+            self._own_error = attempt.error
+        has_error = attempt.error is not None and self._own_error is not None
         decision = decide_retry(
             cause, self._history, failed_at, can_continue=client.can_continue, has_error=has_error
         )
@@ -210,7 +214,7 @@ class RelayDelivery:
             self._history.hung_groups |= {removal["group"] for removal in diagnosis.list_removals()}
 
         if decision is RetryDecision.PASS_ON:
-            return attempt.error
+            return self._own_error
         if decision is RetryDecision.REFUSE:
             raise self._explain_refusal(outcome, cause)
         if decision is RetryDecision.REPLAY or (cause is FailureCause.OUTAGE and diagnosis.reached_rank):
