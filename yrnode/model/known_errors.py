@@ -42,9 +42,9 @@ class KnownError:
     @cached_property
     def pattern(self) -> re.Pattern[str]:
         # A size or a process ID may have the same digits as a code.
-        codes = [
-            rf"(?:code|result|ret|error)\W{{0,3}}(?:is\W+)?{c}" if c.isdigit() else c for c in self.codes.split()
-        ]
+        numbers = "|".join(code for code in self.codes.split() if code.isdigit())
+        codes = [code for code in self.codes.split() if not code.isdigit()]
+        codes += [rf"(?:code|result|ret|error)\W{{0,3}}(?:is\W+)?(?:{numbers})"] if numbers else []
         return re.compile("|".join(filter(None, [*(rf"{code}\b" for code in codes), self.text])), re.IGNORECASE)
 
 
@@ -496,6 +496,11 @@ _CONSEQUENCE = re.compile(
 
 def find_known_error(text: str) -> KnownError | None:
     return next((error for error in _TABLE if error.pattern.search(text)), None)
+
+
+def find_table_order(text: str, limit: int = len(_TABLE)) -> int:
+    """Return the position of the first known error that the text has, or `limit` if none comes before that."""
+    return next((order for order, error in enumerate(_TABLE[:limit]) if error.pattern.search(text)), limit)
 
 
 def is_consequence(text: str) -> bool:

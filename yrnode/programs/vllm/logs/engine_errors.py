@@ -14,10 +14,10 @@ from collections import Counter, deque
 from pathlib import Path
 
 from yrnode.model.known_errors import (
-    KNOWN_ERRORS,
     PROCESS_DIED,
     UNEQUAL_WEIGHTS,
     find_known_error,
+    find_table_order,
     is_consequence,
     is_victim,
     name_error,
@@ -166,13 +166,13 @@ def _replaces(later: ErrorRecord, first: ErrorRecord) -> bool:
         return later.kind in (Kind.WORKER, Kind.STEP) and not _is_victim(later)
     if first.kind is Kind.WORKER:
         return later.kind is Kind.WORKER and _is_victim(first) and not _is_victim(later)
-    if first.kind is not Kind.STEP or _is_victim(later):
+    if first.kind is not Kind.STEP:
         return False
     if _is_victim(first) and later.kind is not Kind.ENGINE:
         # The peer that a worker has lost may be a worker of the same rank.
-        return later.kind is not Kind.STEP or later.process != first.process
+        return (later.kind is not Kind.STEP or later.process != first.process) and not _is_victim(later)
     is_much_later = first.at_s is not None and later.at_s is not None and abs(later.at_s - first.at_s) > SURVIVED_S
-    return is_much_later and not _is_death(later)
+    return is_much_later and not _is_death(later) and not _is_victim(later)
 
 
 def _find_other_error(errors: list[ErrorRecord]) -> ErrorRecord | None:
@@ -207,7 +207,9 @@ def _is_death(error: ErrorRecord) -> bool:
 
 
 def _is_victim(error: ErrorRecord) -> bool:
-    return is_victim(name_error(_describe(error, [])))
+    if error.is_victim is None:
+        error.is_victim = is_victim(name_error(_describe(error, [])))
+    return error.is_victim
 
 
 def _list_exceptions(error: ErrorRecord) -> list[str]:
@@ -236,11 +238,13 @@ def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
         # The end of a long line is cut off.
         is_root_first = find_known_error(first) and not find_known_error(last)
         text = f"{_remove_noise(first)}; then {text}" if is_root_first else f"{text}; after {_remove_noise(first)}"
-    if _OF_DEVICE.search(text) and not _find_reason(text, notes) and (source := _find_reason_nearby(error, others)):
+    reason = _find_reason(text, notes)
+    if _OF_DEVICE.search(text) and not reason and (source := _find_reason_nearby(error, others)):
         notes = [*source.notes, *notes]
         codes = re.findall(r"error code is \d+", " ".join(source.exceptions))
         text = "; ".join([text.rstrip(".:"), *(code for code in codes[:1] if code not in text)])
-    text = "; ".join(filter(None, (text, _find_reason(text, notes))))
+        reason = _find_reason(text, notes)
+    text = "; ".join(filter(None, (text, reason)))
     device = re.search(r"\(PID:\d+, Device:(\d+)", " ".join(notes))
     return truncate_text(f"{text} (device {device[1]})" if device else text)
 
@@ -264,21 +268,16 @@ def _find_reason(exception: str, notes: list[str]) -> str:
     """Return CANN's most specific line. Its summary after `[Error]:` only translates the number."""
     lines = [line for line in notes if find_cann_code(line) or "[FUNC:" in line or line.startswith("[Error]:")]
     lines = [line for line in lines if not line.endswith("Inner Error!")][:MAX_COMPARED]
-    exception_order = _get_table_order(exception) if lines else 0
+    exception_order = find_table_order(exception) if lines else 0
 
     def get_order(line: str) -> tuple[int, bool, bool, bool, bool]:
-        order = min(exception_order, _get_table_order(line[:MAX_REASON_LENGTH]))
+        order = find_table_order(line[:MAX_REASON_LENGTH], exception_order)
         code = find_cann_code(line)
         is_general = not code or code.endswith("9999")
         return order, is_general, "errorStr:" not in line, not code, line.startswith("[Error]:")
 
     best = min(lines, key=get_order, default="")
     return _remove_noise(best.rpartition("errorStr:")[2].removeprefix("[Error]:"))
-
-
-def _get_table_order(text: str) -> int:
-    known = find_known_error(text)
-    return list(KNOWN_ERRORS).index(known.name) if known else len(KNOWN_ERRORS)
 
 
 def _remove_noise(text: str) -> str:

@@ -103,6 +103,8 @@ class ErrorRecord:
     has_frames: bool = False
     origin: str = ""
     """The last frame of its traceback, such as "step (runner.py:5)"."""
+    is_victim: bool | None = None
+    """Whether another process has caused it. It is None until that is needed, because it takes long to find out."""
 
 
 def list_working_engines(text: str) -> list[str]:
