@@ -17,11 +17,13 @@ from tests.support.waiting import scale, until
 from yrnode.process import instance_output
 from yrnode.process.log_rotation import (
     TAIL_BYTES,
+    Rotation,
     check_removed_output,
     get_used_bytes,
     list_rotated_files,
     rotate_log,
 )
+from yrnode.util.synced_files import replace_file
 
 KB = 1024
 WRITER = """
@@ -64,7 +66,7 @@ def test_small_missing_and_special_files_are_not_rotated(tmp_path: Path, log: Pa
 def test_the_newest_file_is_number_one_and_the_oldest_is_removed(log: Path) -> None:
     for i in range(6):
         log.write_bytes(b"%d" % i * 5000)
-        assert rotate_log(log, 4096, keep=3) == 0
+        assert rotate_log(log, 4096, keep=3) == Rotation(0)
         assert log.read_bytes() == b""
     assert [p.name for p in list_rotated_files(log)] == ["etcd.log.3", "etcd.log.2", "etcd.log.1"]
     assert [p.read_bytes()[:1] for p in list_rotated_files(log)] == [b"3", b"4", b"5"]
@@ -90,7 +92,7 @@ def test_a_running_writer_loses_next_to_nothing(log: Path) -> None:
     deadline = time.monotonic() + scale(60)
     while child.poll() is None:
         assert time.monotonic() < deadline
-        done += [lost for lost in [rotate_log(log, 512 * KB, keep=1000)] if lost is not None]
+        done += [each.lost_bytes for each in [rotate_log(log, 512 * KB, keep=1000)] if each is not None]
         time.sleep(0.001)
     lines = b"".join(p.read_bytes() for p in [*list_rotated_files(log), log]).splitlines()
     whole = [int(x.split()[1]) for x in lines if x.startswith(b"line ") and len(x) == 93]
@@ -123,7 +125,7 @@ def test_only_the_last_whole_lines_of_a_huge_log_are_kept(log: Path) -> None:
     kept = log.with_name("etcd.log.1").read_bytes().splitlines()
     assert kept == lines[-len(kept) :]
     assert 255 * KB < len(kept) * 12 <= 256 * KB
-    assert found == size - len(kept) * 12
+    assert found == Rotation(size - len(kept) * 12, is_disk_full=False)
 
 
 def test_an_endless_line_is_cut(log: Path) -> None:
@@ -140,7 +142,7 @@ def test_old_files_are_removed_if_the_copy_has_no_room(small: Path) -> None:
     log.with_name("worker.log.2").write_bytes(b"2" * 400 * KB)
     log.with_name("worker.log.1").write_bytes(b"1" * 200 * KB)
     log.write_bytes(b"0" * 300 * KB)
-    assert rotate_log(log, 256 * KB) == 0
+    assert rotate_log(log, 256 * KB) == Rotation(0)
     assert names(small) == ["worker.log", "worker.log.1", "worker.log.2"], "only the oldest was removed"
     assert [p.read_bytes()[:1] for p in list_rotated_files(log)] == [b"1", b"0"]
 
@@ -160,11 +162,16 @@ def test_the_end_is_kept_on_a_full_disk(small: Path) -> None:
     assert kept.endswith(b"last words\n")
 
 
+def test_a_failed_write_names_its_file(small: Path) -> None:
+    with pytest.raises(OSError, match=f"No space left on device: '{small}/state.json'"):
+        replace_file(small / "state.json", bytes(2 * KB * KB))
+
+
 def test_only_the_last_megabyte_of_a_large_log_is_kept_on_a_full_disk() -> None:
     with tmpfs("8m") as folder:
         log = folder / "worker.log"
         log.write_bytes(b"x" * 7 * KB * KB + b"end\n")
-        assert rotate_log(log, 4 * KB * KB) == 7 * KB * KB + 4 - TAIL_BYTES
+        assert rotate_log(log, 4 * KB * KB) == Rotation(7 * KB * KB + 4 - TAIL_BYTES, is_disk_full=True)
         assert log.with_name("worker.log.1").read_bytes().endswith(b"xend\n")
 
 

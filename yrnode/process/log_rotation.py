@@ -15,6 +15,7 @@ import errno
 import os
 import stat
 from pathlib import Path
+from typing import NamedTuple
 
 from yrnode.process.paths import create_file, list_directory
 
@@ -30,6 +31,13 @@ _MAX_LINE_BYTES = 64 * 1024
 """Longer lines may be cut."""
 
 
+class Rotation(NamedTuple):
+    """The result of a rotation. Bytes are lost if the disk is full, or else if the log has grown too fast."""
+
+    lost_bytes: int
+    is_disk_full: bool = False
+
+
 def list_rotated_files(path: Path) -> list[Path]:
     """Return the rotated files of a log, oldest first."""
     found = []
@@ -40,9 +48,8 @@ def list_rotated_files(path: Path) -> list[Path]:
     return [file for _, file in sorted(found, reverse=True)]
 
 
-def rotate_log(path: Path, max_bytes: int = MAX_BYTES, keep: int = MAX_ROTATED_FILES) -> int | None:
-    """Rotate a log that has `max_bytes` or more. Returns how many bytes were dropped, because the log was too large
-    or the disk is full. None if there was nothing to do.
+def rotate_log(path: Path, max_bytes: int = MAX_BYTES, keep: int = MAX_ROTATED_FILES) -> Rotation | None:
+    """Rotate a log that has `max_bytes` or more. None if there was nothing to do.
 
     If the disk has no room for the copy, the oldest files are removed first. If that is not enough, only the end is
     kept. At most twice `max_bytes` are copied, so that one call does not take long. OSError if files cannot be
@@ -84,7 +91,7 @@ def check_removed_output(pid: int, log: tuple[int, int], max_bytes: int = MAX_BY
         return get_used_bytes(info)
 
 
-def _rotate(fd: int, info: os.stat_result, path: Path, max_bytes: int, keep: int) -> int:
+def _rotate(fd: int, info: os.stat_result, path: Path, max_bytes: int, keep: int) -> Rotation:
     rotated = list_rotated_files(path)
     while len(rotated) >= keep:
         rotated.pop(0).unlink(missing_ok=True)
@@ -94,7 +101,7 @@ def _rotate(fd: int, info: os.stat_result, path: Path, max_bytes: int, keep: int
     newest = path.with_name(f"{path.name}.1")
     while (copied := _create_copy(fd, start, info.st_size - start, copy)) is None:
         if not rotated:
-            return _keep_end(fd, info, newest)
+            return Rotation(_keep_end(fd, info, newest), is_disk_full=True)
         rotated.pop(0).unlink(missing_ok=True)
     copy_fd, copied_bytes = copied
     try:
@@ -106,7 +113,7 @@ def _rotate(fd: int, info: os.stat_result, path: Path, max_bytes: int, keep: int
         os.ftruncate(fd, 0)
     finally:
         os.close(copy_fd)
-    return max(0, get_used_bytes(info) - copied_bytes)
+    return Rotation(max(0, get_used_bytes(info) - copied_bytes))
 
 
 def _find_start(fd: int, offset: int) -> int:

@@ -19,9 +19,12 @@ def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
             f.flush()
             os.fsync(f.fileno())
         os.replace(new_file, path)
-    except BaseException:
+    except BaseException as e:
         with contextlib.suppress(OSError):
             new_file.unlink()
+        if isinstance(e, OSError) and e.filename is None:
+            # The error of a write has no name, and messages show it.
+            e.filename = str(path)
         raise
     sync_directory(path.parent)
 

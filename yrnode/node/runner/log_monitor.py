@@ -67,12 +67,14 @@ def _maintain_logs(spec: ComponentSpec, instance: Instance | None) -> Iterable[s
 def _rotate_log(path: Path) -> str:
     """Return why the log cannot be rotated, or an empty string."""
     try:
-        lost_bytes = log_rotation.rotate_log(path)
+        rotation = log_rotation.rotate_log(path)
     except OSError as e:
         return f"{path} cannot be rotated: {e.strerror}"
-    if lost_bytes:
-        log.warning("%s: disk full, %d MB of older output removed", path, lost_bytes // MB)
-        DROPS.add(f"bytes of {path}", "there was no space to rotate it", lost_bytes)
+    if rotation and rotation.lost_bytes:
+        flood = f"its component wrote more than {2 * log_rotation.MAX_BYTES // MB} MB between two rotations"
+        cause = "there was no space to rotate it" if rotation.is_disk_full else flood
+        log.warning("%s: %d MB of older output removed: %s", path, rotation.lost_bytes // MB, cause)
+        DROPS.add(f"bytes of {path}", cause, rotation.lost_bytes)
     return ""
 
 
