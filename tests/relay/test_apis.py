@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import signal
-from contextlib import nullcontext
 
 import pytest
 from aiohttp import web
@@ -18,7 +17,7 @@ from tests.support.sdk_clients import KEY, open_sdks, stream_during
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.injected.middleware import marks, switch
 from yrnode.relay.client import RelayClient
-from yrnode.relay.demand import Demand, read_demand
+from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.routes import RouteTable
 from yrnode.relay.stages import require_both_stages
@@ -115,17 +114,6 @@ def test_what_could_skip_prefill_is_refused(kind, path, model, advice):
     except RelayError as e:
         found = str(e).partition("; ")[2].partition(" or ")[0]
     assert found == advice
-
-
-@pytest.mark.parametrize(
-    ("choices", "is_refused"), [(None, False), (1, False), (1.0, False), (3, True), (3.0, True), ("3", True)]
-)
-@pytest.mark.parametrize("kind", ["ascend-proxy", "layerwise-proxy", "vllm-router"])
-def test_several_choices_do_not_share_one_handoff(kind, choices, is_refused):
-    table = RouteTable(models={"decode": ["big"]}, router_kind=kind, has_stages=True, has_prefill=True)
-    demand = read_demand("POST", TEXT, {"model": "big", "prompt": "a", "n": choices}, b"")
-    with pytest.raises(RelayError, match="one request for each choice") if is_refused else nullcontext():
-        require_both_stages(table, demand, ["decode"])
 
 
 async def test_a_proxy_is_refused_only_the_routes_that_it_lacks():

@@ -124,7 +124,8 @@ async def test_other_responses_with_that_word_pass(off_file, ending, fields, has
         ({"prompt_embeds": ["a", "b"]}, 400),
         ({"prompt": "a", "prompt_embeds": "b"}, 400),
         ({"messages": [[{}], [{}]]}, 400),
-        ({"prompt": "ab", "n": 2}, "router"),
+        *(({"prompt": "ab", "n": choices}, 400) for choices in (2, 2.0, "2")),
+        *(({"prompt": "ab", "n": choices}, "router") for choices in (1, 1.0, None)),
         ({"prompt": ["a"], "prompt_embeds": None}, "router"),
         ({"prompt": [1, 2]}, "router"),
         ({"prompt": [[1, 2]]}, "router"),
@@ -133,7 +134,7 @@ async def test_other_responses_with_that_word_pass(off_file, ending, fields, has
     ],
     ids=str,
 )
-def test_several_prompts_are_refused(kind, fields, expected):
+def test_several_prompts_or_choices_are_refused(kind, fields, expected):
     balancer = create_balancer(kind, ONE, has_stages=True, has_prefill=True)
     assert describe_targets(balancer, {"model": "big", **fields}, TEXT) == expected
 
