@@ -22,7 +22,7 @@ def check_installation(context: PreflightContext) -> list[Finding]:
     rules = FilterRules(host.cluster.cluster, host.node, hosts=frozenset(), open_ports=frozenset({1}))
     if not (error := nft.load_rules(rules, only_test=True)):
         return [Finding.ok(NAME, "the kernel accepts its rules")]
-    found = Finding.start_blocker(NAME, f"the inner ports cannot be closed: {error}", advice=advise_on_error(nft))
+    found = Finding.start_blocker(NAME, f"the port filter cannot be installed: {error}", advice=advise_on_error(nft))
     found = replace(found, component=NAME)
     if not nft.is_installed:
         found = replace(found, missing_key="bin.nft", was_searched="/" not in host.cluster.bin.nft[0])
@@ -34,7 +34,7 @@ def check_installation(context: PreflightContext) -> list[Finding]:
 def advise_on_error(nft: Nft) -> str:
     needs = "run yrnode as root with CAP_NET_ADMIN and CAP_SYS_PTRACE, on a kernel with nf_tables"
     cure = needs if nft.is_installed else "install the package nftables"
-    return f"{cure}, or set network.filter to false if a firewall keeps other hosts from the nodes"
+    return f"{cure}, or set network.filter to false if a firewall already blocks other hosts"
 
 
 def check_inner_ports(context: PreflightContext) -> list[Finding]:

@@ -105,7 +105,7 @@ def test_only_the_targets_with_inner_ports_need_a_rollout(tmp_path):
 def test_no_later_revision_loses_it_by_default(tmp_path, first):
     node = StoredNode(tmp_path, first or replace(store(IN_NETWORK), is_filtered=True))
     assert find_effect(node.compare(IN_NETWORK | EDIT)) is None
-    assert find_effect(node.compare(IN_NETWORK | NO_FILTER)).endswith("; the inner ports open now")
+    assert find_effect(node.compare(IN_NETWORK | NO_FILTER)).startswith("removes the port filter now")
 
 
 def test_the_option_can_be_repeated_but_overrides_neither_the_file_nor_an_upgrade(tmp_path):

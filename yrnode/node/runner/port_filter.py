@@ -238,9 +238,13 @@ class PortFilter:
         if self._failure:
             found["missing"] = self._failure
         elif time.monotonic() - self._removed_at < MEMORY_MINUTES * 60:
-            advice = "find what deletes all tables, such as nftables.service; another host may still be connected"
+            advice = (
+                "find what runs nft flush ruleset, such as nftables.service; connections made meanwhile stay open"
+            )
             found["removed"] = Cause(
-                Reason.PORT_FILTER, "the port filter was removed, and yrnode has reinstalled it", advice
+                Reason.PORT_FILTER,
+                "the port filter was removed by another program, and yrnode has restored it",
+                advice,
             )
         if self._dropped:
             found["dropped"] = describe_dropped(self._dropped)

@@ -22,6 +22,7 @@ _DECLARED_EFFECTS: dict[Effect | None, str] = {
     Effect.NOW: "takes effect now",
     Effect.DAEMON_RESTART: "takes effect when yrnode restarts, which stops nothing else",
 }
+_FILTER_REMOVAL = "removes the port filter now, so every host can reach the inner ports"
 
 
 def describe_effects(changes: Sequence[ConfigChange], compared: str, facts: Facts) -> list[tuple[ConfigChange, str]]:
@@ -50,8 +51,8 @@ def describe_effects(changes: Sequence[ConfigChange], compared: str, facts: Fact
     for change in (*changes, *derived.values()):
         targets = [rollouts[position] for position in sorted(affected.find(change.key))]
         rollout = f"needs a rollout of {', '.join(targets)}" if targets else ""
-        opens = "the inner ports open now" if (change.key, change.new_value) == ("network.filter", False) else ""
-        restarts = "; ".join(filter(None, (rollout, workers.get(change.key), opens)))
+        opens = _FILTER_REMOVAL if (change.key, change.new_value) == ("network.filter", False) else ""
+        restarts = "; ".join(filter(None, (opens, rollout, workers.get(change.key))))
         effect = restarts or _describe_other(change, compared, facts)
         effects.append((change, effect or "changes no running process"))
     return effects
