@@ -30,7 +30,8 @@ _OPTIONAL_WEIGHTS = "optional/**/*.safetensors"
 """The pattern of further weight files, which vllm-ascend reads although no index lists them."""
 _EXPERT = re.compile(r"experts\.\d+")
 _LAYER = re.compile(r"(?:model\.)?(?:language_model\.)?(?:model\.)?layers\.(\d+)\.")
-_DRAFT = re.compile(r"(?:^|\.)mtp[._]")
+_EXTRA = re.compile(r"(?:^|\.)(?:mtp[._]|lm_head\.)")
+_QUANTIZED_TYPE = re.compile(r"[IU](8|32)|F[468](_|$)")
 _SAMPLE_BYTES = 4096
 _EVEN_SAMPLES = 16
 _SMALL_FILE_BYTES = 1 << 20
@@ -41,9 +42,12 @@ _READERS = 8
 
 
 class _Tensor(NamedTuple):
-    """One tensor of a model. `layout`: its name, type and shape."""
+    """One tensor of a model. `is_extra`: it does not affect the model's own blocks, and one role may lack it."""
 
-    layout: str
+    name: str
+    dtype: str
+    shape: list[int]
+    is_extra: bool
     sample: bytes
 
 
@@ -62,7 +66,7 @@ def hash_weights(path: Path) -> tuple[str, str]:
 def hash_tensors(path: Path) -> tuple[str, str] | None:
     """Return two digests that do not depend on the shards: of the tensors' layout, and of their content.
 
-    Draft layers are left out, because only one role may have them. None unless all weights are in safetensors files.
+    None unless all weights are in safetensors files.
     """
     files = [file for file in list_model_files(path).values() if _is_weights(file)]
     if not files or any(file.suffix != ".safetensors" for file in files):
@@ -71,10 +75,14 @@ def hash_tensors(path: Path) -> tuple[str, str] | None:
         with ThreadPoolExecutor(_READERS) as readers:
             by_file = readers.map(partial(_sample_tensors, layer_count=_read_layer_count(path)), files)
             tensors = sorted(tensor for found in by_file for tensor in found)
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
-    layout = hashlib.sha256("\n".join(tensor.layout for tensor in tensors).encode()).hexdigest()
-    content = hashlib.sha256(b"".join(tensor.sample for tensor in tensors)).hexdigest()
+    own = [tensor for tensor in tensors if not tensor.is_extra]
+    # A quantized model gets its draft layers from another run of the quantization, which also changes other values.
+    is_quantized = any(_QUANTIZED_TYPE.match(tensor.dtype) for tensor in own)
+    described = [(tensor.name, tensor.dtype, tensor.shape) for tensor in (tensors if is_quantized else own)]
+    layout = hashlib.sha256(json.dumps(described).encode()).hexdigest()
+    content = hashlib.sha256(b"".join(tensor.sample for tensor in own)).hexdigest()
     # Without tensors, only the metadata identify a model.
     return layout, content if tensors else hash_weights(path)[1]
 
@@ -93,14 +101,15 @@ def _sample_tensors(path: Path, layer_count: float) -> list[_Tensor]:
     with path.open("rb") as file:
         header = _read_header(file)
         for name, tensor in json.loads(header).items():
-            layer = _LAYER.match(name)
-            if name == "__metadata__" or _DRAFT.search(name) or (layer and int(layer[1]) >= layer_count):
+            if name == "__metadata__":
                 continue
+            layer = _LAYER.match(name)
+            is_extra = bool(_EXTRA.search(name) or (layer and int(layer[1]) >= layer_count))
             start, end = tensor["data_offsets"]
             expert = _EXPERT.search(name)
             size = min(end - start, _SAMPLE_BYTES) if not expert or expert[0] == "experts.0" else 0
             sample = os.pread(file.fileno(), size, 8 + len(header) + (start + end - size) // 2) if size else b""
-            found.append(_Tensor(f"{name} {tensor['dtype']} {tensor['shape']}", sample))
+            found.append(_Tensor(name, tensor["dtype"], tensor["shape"], is_extra, sample))
     return found
 
 

@@ -358,6 +358,7 @@ class RelayDelivery:
             self._context.budget.record_successful_retry()
         self._comparison.record_acceptance()
         self._history = RetryHistory()
+        self._own_error = None
         self._backoff = RequestBackoff()
         self._dying_group = ""
         self._leave_queues()

@@ -28,7 +28,7 @@ def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]
         reason = f"the request has {demand.prompts} prompts, but the router carries only one from prefill to decode"
         raise RelayError(400, _CODE, f"{reason}; send one request for each prompt")
     if table.has_prefill and demand.has_several_choices:
-        reason = "the request has several choices, but the router carries only one from prefill to decode"
+        reason = "n must be 1, because the router carries only one choice from prefill to decode"
         raise RelayError(400, _CODE, f"{reason}; send one request for each choice, or use router.kind: relay")
     if table.has_prefill and demand.names_blocks:
         # A proxy passes them on if prefill returns none, and they may be the blocks of another client's prompt.

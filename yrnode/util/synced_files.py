@@ -23,7 +23,7 @@ def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
         with contextlib.suppress(OSError):
             new_file.unlink()
         if isinstance(e, OSError) and e.filename is None:
-            # The error of a write has no name, and messages show it.
+            # A failed write has no file name, which messages need.
             e.filename = str(path)
         raise
     sync_directory(path.parent)

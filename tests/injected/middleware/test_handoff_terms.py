@@ -81,7 +81,7 @@ def test_only_other_content_in_the_same_files_is_refused(tmp_path, caplog, files
     assert decode.is_refused() == (OTHER_WEIGHTS in caplog.text) == is_refused
 
 
-def shard(tensors, count=1, dtype="U8", **metadata):
+def shard(tensors, count=1, dtype="BF16", **metadata):
     """Return the files of a model with two layers, whose tensors are in `count` safetensors files."""
     files = {"config.json": b'{"num_hidden_layers": 2}'}
     for number in range(count):
@@ -103,19 +103,30 @@ DRAFTS = {"model.layers.2.w": b"3", "mtp.layers.0.w": b"4"}
     ("files", "is_refused"),
     [
         pytest.param(shard(BASE, 3), False, id="other shards"),
-        pytest.param(shard(dict(reversed(BASE.items())), saved="2"), False, id="another order and other metadata"),
+        pytest.param(
+            shard(dict(reversed(BASE.items())), saved="again"), False, id="another order and other metadata"
+        ),
         pytest.param(shard(BASE | DRAFTS, 2), False, id="draft layers"),
         pytest.param(shard(TUNED, dtype="I8"), False, id="another quantization"),
         pytest.param(shard(TUNED, saved="1"), True, id="a fine-tune"),
         pytest.param(shard(TUNED, 3), True, id="a fine-tune in other shards"),
         pytest.param(shard(TUNED_EXPERT, 2), True, id="a fine-tune of the experts"),
         pytest.param(shard(TUNED, saved="1", by="me"), True, id="a fine-tune with further metadata"),
+        pytest.param(shard(TUNED | {"lm_head.weight": b"5"}), True, id="a fine-tune with an untied head"),
+        pytest.param(shard(BASE | {"model.layers.1.experts.2.w": b"x" * 9000}, saved="1"), True, id="another expert"),
         pytest.param(shard(TUNED | DRAFTS), True, id="a fine-tune with draft layers"),
     ],
 )
 def test_tensors_are_compared_however_they_are_sharded(tmp_path, files, is_refused):
     decode = Scheduler(tmp_path / "decode", files)
     decode.submit(PROMPT, Scheduler(tmp_path / "prefill", shard(BASE, saved="1")).hand_off())
+    assert decode.is_refused() == is_refused
+
+
+@pytest.mark.parametrize(("tensors", "is_refused"), [(BASE, False), (TUNED, True), (TUNED | DRAFTS, False)])
+def test_a_quantized_model_with_draft_layers_may_have_other_values(tmp_path, tensors, is_refused):
+    decode = Scheduler(tmp_path / "decode", shard(tensors, 2, "I8"))
+    decode.submit(PROMPT, Scheduler(tmp_path / "prefill", shard(BASE, 1, "I8")).hand_off())
     assert decode.is_refused() == is_refused
 
 

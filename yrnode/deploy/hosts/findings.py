@@ -77,7 +77,7 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
         if finding.name == filter_checks.NAME:
-            advice += ", or set network.filter to false if a firewall keeps other hosts from the nodes"
+            advice += ", or set network.filter to false if a firewall already blocks other hosts"
     if finding.name == filter_checks.NAME:
         # Unlike `apply`, it also brings nft into the containers.
         advice = advice.replace(FILTER_COMMAND, "yrnode deploy --filter")

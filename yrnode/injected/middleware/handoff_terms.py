@@ -67,12 +67,13 @@ def describe_weights(model: Path) -> Terms:
 def has_other_weights(own: Terms, offered: Terms) -> bool:
     """Whether the two have the same tensors with another content, as two fine-tunes of one model have.
 
-    Other types or shapes show nothing, because the roles may differ in their quantization. If the tensors of one are
-    not known, their files are compared.
+    Other types or shapes show nothing, because the roles may differ in their quantization. Files with equal names and
+    sizes are compared too: they may have another format, and their samples reach further experts.
     """
-    if "layout" in own and "layout" in offered:
-        return offered["layout"] == own["layout"] and offered.get("tensors") != own.get("tensors")
-    return offered.get("files") == own.get("files") and offered.get("weights") != own.get("weights")
+    has_same_layout = "layout" in own and offered.get("layout") == own["layout"]
+    has_same_files = offered.get("files") == own.get("files")
+    has_other_tensors = has_same_layout and offered.get("tensors") != own.get("tensors")
+    return has_other_tensors or (has_same_files and offered.get("weights") != own.get("weights"))
 
 
 def has_other_prompt(tokens: list[int], offered: Terms) -> bool:
