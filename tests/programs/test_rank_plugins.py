@@ -118,21 +118,6 @@ def test_the_engine_shows_what_a_wrapper_has_dropped(create_host, tmp_path, of_w
         assert list_dropped_plugins(find_plugin_dirs(spec), process.pid) == dropped
 
 
-@pytest.mark.parametrize(
-    ("options", "is_dropped"), [("", False), ("-u -X importtime", False), ("-I", True), ("-W ignore -sE", True)]
-)
-def test_a_python_that_ignores_its_variables_drops_the_plugins(create_host, tmp_path, options, is_dropped):
-    spec = by_name(create_host(write_file({})))[RANK]
-    (engine := tmp_path / "VLLM::Engine").symlink_to("/bin/sh")
-    (vllm := tmp_path / "vllm").write_text(f"import subprocess; subprocess.run(['{engine}', '-c', 'echo; read x'])")
-    env = choose_plugin_variables(spec) | {"PATH": "/usr/bin:/bin"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
-    words = [sys.executable, *options.split(), vllm, "-I"]
-    with subprocess.Popen(words, env=env, start_new_session=True, **pipes) as process:
-        process.stdout.readline()
-        assert bool(list_dropped_plugins(find_plugin_dirs(spec), process.pid)) == is_dropped
-
-
 def test_only_settings_that_have_never_served_need_the_plugins_to_start():
     two = TwoRevisions({"groups.blue.args.max-num-seqs": 3})
     has_served = two.state.revisions.has_served

@@ -31,8 +31,7 @@ class PluginsCheck(Check):
         dropped = f"a wrapper of vllm drops {' and '.join(self._dropped)}"
         if self._shared.may_lack_plugins():
             return not_tested(f"warn_only has {PLUGINS_BLOCKER}: {dropped}")
-        keep = f"let it only extend PYTHONPATH and {ALLOW_LIST} and start Python without -E or -I"
-        cure = f"{keep}, or set warn_only: [{PLUGINS_BLOCKER}]"
+        cure = f"let it only extend PYTHONPATH and {ALLOW_LIST}, or set warn_only: [{PLUGINS_BLOCKER}]"
         if self._shared.has_served(self.params["group"]):
             return replace(fail(f"{dropped}; {cure}"), passes_gate=True)
         return fail(f"{dropped}; {cure}", ends_start=1)

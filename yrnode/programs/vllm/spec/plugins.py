@@ -6,12 +6,11 @@ The variables are added at each start, so ranks that differ only in their copies
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Mapping
 
 from yrnode.injected.cache_plugin.settings import PLUGIN as CACHE_PLUGIN
 from yrnode.model.spec import ComponentSpec
-from yrnode.process.process_table import read_argv, read_environment, read_marks
+from yrnode.process.process_table import read_environment, read_marks
 from yrnode.process.process_tree import ProcessTree
 from yrnode.programs.vllm.spec import resumption
 from yrnode.programs.vllm.spec.cache_breaker import choose_cache_variables, get_plugin_dir, prepare_cache_plugin
@@ -21,8 +20,6 @@ TITLE = "VLLM::"
 """How the title of each engine process begins."""
 ALLOW_LIST = "VLLM_PLUGINS"
 """If this variable is set, even to an empty text, vLLM loads only the plug-ins that it names."""
-_ISOLATED_PYTHON = re.compile(r"python[\d.]*(?: -[WX] ?\S+| -[bBOPqsSu]+)* -[bBOPqsSu]*[EI]")
-"""A command line with `-E` or `-I`, with which Python ignores PYTHONPATH."""
 
 
 def choose_plugin_variables(spec: ComponentSpec) -> dict[str, str]:
@@ -60,26 +57,15 @@ def has_transfer_check(spec: ComponentSpec, pid: int) -> bool:
 
 
 def list_dropped_plugins(directories: Mapping[str, str], pid: int) -> list[str]:
-    """List the plug-ins that the environment or the interpreter of a running rank excludes. Blocks.
+    """List the plug-ins that the environment of a running rank excludes. Blocks.
 
     The engines show what all wrappers have done, also one that stays as the main process `pid`.
     """
-    engines = [process for process in ProcessTree().read_processes(pid) if process.comm.startswith(TITLE)]
-    if any(_ignores_variables(engine.ppid) for engine in engines):
-        return sorted(directories)
+    engines = [process.pid for process in ProcessTree().read_processes(pid) if process.comm.startswith(TITLE)]
     # An environment is empty if its process has ended, or if a title has overwritten it.
-    of_engines = [env for engine in engines if (env := _read_variables(engine.pid))]
-    environments = of_engines or filter(None, [_read_variables(pid)])
+    environments = list(filter(None, map(_read_variables, engines))) or filter(None, [_read_variables(pid)])
     dropped = {name for env in environments for name, path in directories.items() if not _loads(env, name, path)}
     return sorted(dropped)
-
-
-def _ignores_variables(pid: int) -> bool:
-    try:
-        program, *arguments = read_argv(pid) or [""]
-    except OSError:
-        return False
-    return bool(_ISOLATED_PYTHON.match(" ".join([os.path.basename(program), *arguments])))
 
 
 def _read_variables(pid: int) -> dict[str, str]:
