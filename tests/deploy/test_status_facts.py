@@ -97,7 +97,7 @@ def test_a_rejected_revision_is_reported_and_only_a_sick_host_is_tolerated(rejec
     node = SimpleNamespace(machine=machine, run_yrnode=fail, wait_for_daemon=lambda: status)
     node.wait_for_status = lambda *_: {"config": {"revision": 1}}
     with outcome:
-        steps._apply_on_node(site, node, SimpleNamespace(replaced=1))
+        steps._apply_on_node(site, node, SimpleNamespace(replaced=1, apply_options=()))
     assert lines == ["revision 2 is current", f"  rejected by {rejecting}: no model"]
 
 

@@ -31,6 +31,7 @@ SWITCHES = (
     "--dry-run",
     "--rollout",
     "--secure",
+    "--filter",
     "--local",
     "--all",
     "--stream",
