@@ -13,7 +13,7 @@ from yrnode.config.service import Service
 from yrnode.model.versions import is_before
 
 FILTER_COMMAND = "yrnode apply --filter --rollout"
-"""Gives an existing cluster the filter."""
+"""The command that turns on the filter in an existing cluster."""
 OPEN_PORTS = "every host can use the inner ports of the ranks and the cache, which have no authentication"
 FILTER_GROUPS = range(0x7000_0000, 0x7F00_0000)
 """The group IDs that mark the filtered processes. Neither systemd nor `useradd` gives these to users."""

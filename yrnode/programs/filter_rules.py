@@ -1,7 +1,7 @@
 """The nftables rules that keep other hosts from a node's inner ports, and the calls of `nft`, which block.
 
 Most of these ports are random, so the rules recognize a listener by the group ID of its process. The kernel shows
-that only for outgoing packets, so they drop its reply to a stranger's connection request. They track no connections.
+that only for outgoing packets, so they drop its reply to another host's connection request. They need no conntrack.
 
 A listener with a full queue replies with SYN cookies, which have no owner. So after a dropped reply, the requests of
 strangers to that port are dropped too, and cannot fill the queue. That lasts only seconds, because another program

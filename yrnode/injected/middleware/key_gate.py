@@ -68,17 +68,17 @@ def choose_keys(own: list[str]) -> list[str]:
     return keys
 
 
-def drop_file_keys(words: list[str]) -> list[str]:
-    """Return the words that vLLM has made of its config file, without the keys if the variable replaces them."""
+def drop_file_keys(arguments: list[str]) -> list[str]:
+    """Return the arguments from vLLM's config file, without the keys if the variable replaces them."""
     if LIST_VARIABLE not in os.environ:
-        return words
+        return arguments
     kept = []
     is_key = False
-    for word in words:
-        if word.startswith("--"):
-            is_key = word.replace("_", "-") == "--api-key"
+    for argument in arguments:
+        if argument.startswith("--"):
+            is_key = argument.replace("_", "-") == "--api-key"
         if not is_key:
-            kept.append(word)
+            kept.append(argument)
     return kept
 
 

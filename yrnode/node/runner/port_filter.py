@@ -254,7 +254,7 @@ class PortFilter:
 def describe_dropped(connections: Sequence[tuple[str, int]]) -> Cause:
     """Describe dropped connections, which are given by their source and port."""
     by_source = group_pairs((address, str(port)) for address, port in sorted(connections))
-    # The API hides an address after the word "client" from other hosts.
+    # With this prefix, the API redacts the address for readers on other hosts.
     sources = [f"client {address}" for address in by_source]
     ports = list(dict.fromkeys(port for own in by_source.values() for port in own))
     message = f"the port filter has dropped connections from {shorten_names(sources)}"
