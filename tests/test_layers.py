@@ -113,7 +113,7 @@ def does_io(module: str, name: str) -> bool:
 
 
 def allowed(package: str, other: str) -> bool:
-    if package == other:
+    if package == other or (package, other) == ("relay", "util"):
         return True
     if FAKE_VLLM in (package, other):
         return package == "demo"

@@ -25,9 +25,9 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockSample
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
-from yrnode.programs.base.checks.loop_monitor import LATE_S
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
+from yrnode.util.loop_monitor import LATE_S
 
 HOUR, YEAR = 3600.0, 365 * 86400.0
 

@@ -13,8 +13,8 @@ from aiohttp import web
 from tests.programs.checks.cached_ranks import CachedRanks
 from tests.support.idle_time import count_only_idle_time
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
-from yrnode.programs.base.checks.loop_monitor import LoopMonitor
 from yrnode.programs.vllm.checks.rank_check import RankContext
+from yrnode.util.loop_monitor import LoopMonitor
 
 SUBJECT = CheckSubject("worker", "i1", None)
 RANK = CheckSubject("rank/serve/0", "i1", 1)

@@ -12,9 +12,9 @@ from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.support.waiting import until
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.base.checks import loop_monitor
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
-from yrnode.programs.base.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
+from yrnode.util import loop_monitor
+from yrnode.util.loop_monitor import JITTER_S, RECOVERY_PERIOD_S, TICK_S, LoopMonitor, exclude_stalls, get_loop_time
 from yrnode.util.scheduling import compute_delay
 
 
@@ -30,12 +30,29 @@ async def test_the_clock_excludes_stalls(monkeypatch: pytest.MonkeyPatch) -> Non
     monitor = LoopMonitor()
     monitor.start()
     clock.monotonic.return_value = 140.0
-    assert monitor.get_time() == 100.0 + compute_delay(100.0, TICK_S)
+    assert monitor.get_time() == pytest.approx(100.0 + compute_delay(100.0, TICK_S) + JITTER_S)
     assert monitor.get_stalled_s(100.0) == pytest.approx(40.0 - compute_delay(100.0, TICK_S))
     # After the next tick the stall is over, and still known.
     await until(lambda: monitor.get_stalled_s(140.0 + RECOVERY_PERIOD_S + 1) == 0.0)
-    assert monitor.get_time() == 100.0 + compute_delay(100.0, TICK_S)
+    assert monitor.get_time() == pytest.approx(100.0 + compute_delay(100.0, TICK_S) + JITTER_S)
     assert monitor.get_stalled_s(100.0) == pytest.approx(40.0 - compute_delay(100.0, TICK_S))
+
+
+@pytest.mark.parametrize("stalls", [1, 2])
+def test_a_stall_uses_up_no_timeout_of_the_loop(stalls: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        exclude_stalls(LoopMonitor(0.1))
+        began_at = get_loop_time()
+        timeout = asyncio.create_task(asyncio.sleep(1.0))
+        for _ in range(stalls):
+            await asyncio.sleep(0.01)
+            advance_clock(40.0, monkeypatch)
+        await asyncio.sleep(0.01)
+        assert not timeout.done()
+        await timeout
+        assert 1.0 <= get_loop_time() - began_at < 2.0
+
+    asyncio.run(run())
 
 
 class FailingCheck(Check):

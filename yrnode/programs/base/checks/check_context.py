@@ -13,9 +13,9 @@ import aiohttp
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.base.checks.loop_monitor import LoopMonitor
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
+from yrnode.util.loop_monitor import LoopMonitor
 from yrnode.util.scheduling import wait_turn
 from yrnode.util.threads import Lane
 
