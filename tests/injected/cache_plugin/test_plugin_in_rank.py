@@ -151,3 +151,34 @@ def test_its_settings_roll_out_with_the_groups_that_use_the_cache(create_host, b
 def test_unusable_limits_are_rejected(create_host, key, value):
     with pytest.raises(UsageError, match=f"datasystem.breaker.{key}"):
         create_host(str(FILE.changed({f"datasystem.breaker.{key}": value})), "n0")
+
+
+@pytest.mark.parametrize(
+    ("sibling", "change", "is_disabled"),
+    [
+        ("MooncakePushConnector", "", True),
+        ("SfaRemoteD2HConnector", "", True),
+        ("MooncakePushConnector", "config.kv_transfer_config.is_kv_producer = False", False),
+        ("MooncakePullConnector", "parallel.nnodes_within_dp = 2", False),
+        ("MooncakeLayerwiseConnector", "", False),
+        ("MooncakeLayerwiseConnector", "parallel.nnodes_within_dp = 2", True),
+    ],
+)
+def test_prefill_loads_nothing_that_a_connector_would_push_after_a_failed_load(
+    run_rank, sibling, change, is_disabled
+):
+    script = f"""
+from unittest.mock import MagicMock
+from yrnode_cache import plugin
+config.kv_transfer_config.is_kv_producer = True
+{change}
+store = AscendStoreConnector(config, Of(name="SCHEDULER"), None)
+store.build_connector_meta = store.update_connector_output = store.update_state_after_alloc = print
+sibling = type("Derived", (type("{sibling}", (), {{}}),), {{}})()
+scheduler = MagicMock(vllm_config=config, connector=Of(_connectors=[sibling, store]))
+plugin._initialize_scheduler(lambda _: None, scheduler)
+print(int(store.yrnode_state.own.is_disabled))
+"""
+    found, report = run_rank(script=script)
+    assert found == is_disabled
+    assert report.last_error.startswith(f"{sibling} would push blocks") is is_disabled
