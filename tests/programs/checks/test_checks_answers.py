@@ -135,7 +135,7 @@ async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(
     [
         (lambda *_: True, "words, digits, count, facts, chat", True),
         (lambda _, prompt, __: "capital" in prompt, "facts, chat", False),
-        (lambda _, prompt, is_repeated: is_repeated and "Nothing" in prompt, "cache", False),
+        (lambda _, prompt, is_repeated: is_repeated and "Nothing" in prompt, "cache", True),
     ],
 )
 async def test_a_fault_is_found_within_a_round_and_its_end_too(
@@ -336,7 +336,7 @@ async def test_the_collapse_of_another_group_requests_one_round_at_once(lab: Ans
     shared = lab.context.get_shared(RankContext)
     shared.find_probe_request = lambda _: 7.0
     result = await lab.run(check, 3)
-    assert (result.status, result.measurements, len(lab.requests)) == (CheckStatus.OK, {"requested_at": 7.0}, 4)
+    assert (result.status, result.measurements, len(lab.requests)) == (CheckStatus.OK, {"requested_at": 7.0}, 6)
 
     shared.find_probe_request = lambda _: 8.0
     lab.status = 500
@@ -344,6 +344,28 @@ async def test_the_collapse_of_another_group_requests_one_round_at_once(lab: Ans
     lab.status, lab.spoil = 200, lambda *_: True
     measurements = (await lab.run(check)).measurements
     assert (measurements["collapsed"], measurements["requested_at"]) == (True, 8.0)
+
+
+@pytest.mark.parametrize("block", [16, 2048])
+async def test_wrong_cache_hits_complete_a_requested_round_also_when_the_hits_end(lab, block):
+    lab.block = block
+    lab.calibrate()
+    await lab.run(check := lab.create(), 40)
+    shared = lab.context.get_shared(RankContext)
+    lab.spoil = lambda _, prompt, is_repeated: is_repeated and "Nothing" in prompt
+    assert (await lab.run(check, 60)).measurements["collapsed"]
+    for request, lab.block in ((7.0, block), (8.0, 10**6)):
+        shared.find_probe_request = lambda _, request=request: request
+        measurements = (await lab.run(check)).measurements
+        assert (measurements["collapsed"], measurements["requested_at"]) == (True, request)
+
+
+async def test_a_replica_whose_cache_hits_are_wrong_too_does_not_pass_the_requested_round(lab):
+    lab.calibrate()
+    await lab.run(check := lab.create(idle_s=10**6), 2)
+    lab.spoil = lambda _, prompt, is_repeated: is_repeated and "Nothing" in prompt
+    lab.context.get_shared(RankContext).find_probe_request = lambda _: 7.0
+    assert (await lab.run(check)).measurements["collapsed"]
 
 
 async def test_an_interrupted_confirmation_does_not_spoil_the_calibration(lab: AnsweringServers) -> None:

@@ -1,7 +1,8 @@
 """Decide what follows from the check `answers`.
 
-One broken kind of probe is a problem, and fails a rollout. With two, the model has collapsed, and its group does not
-count as serving. `collapses.py` decides whether it then leaves the router and restarts.
+One broken kind of probe is a problem, and fails a rollout. With two, or with wrong cache hits, the model has
+collapsed, and its group does not count as serving. `collapses.py` decides whether it then leaves the router and
+restarts.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from random import Random
 
@@ -33,15 +33,22 @@ SHARED_CACHE = "shared-cache"
 MEANING = "meaning"
 """The only kind for a server that rejects all others, as one for embeddings does."""
 COLLAPSE_KINDS = 2
-"""So many broken kinds are a collapse. The cache and the chat do not count, because a restart may not cure them."""
+"""So many broken `_MODEL_KINDS` are a collapse."""
 _MODEL_KINDS = frozenset(PROBES) - {CHAT}
-"""The kinds that count for a collapse."""
+"""The chat does not count, because a restart does not cure its template."""
+_CACHE_KINDS = frozenset((CACHE, SHARED_CACHE))
+"""One of these is a collapse by itself: the same prompt was answered rightly without the cache."""
 RETRY_PAUSE_S = 5.0
 """The pause before a requested round is repeated, because it has shown nothing."""
 ROUND_PAUSE_S = 2.0
 """The pause between two rounds of a calibration, for each node of the group."""
 FIRST_ROUND_ATTEMPTS = 3
 """A rollout waits for the first round, which is repeated if a probe gets no answer."""
+
+
+def _are_collapse(kinds: Collection[str]) -> bool:
+    """Whether wrong answers of these kinds mean that the rank has collapsed."""
+    return not _CACHE_KINDS.isdisjoint(kinds) or len(_MODEL_KINDS.intersection(kinds)) >= COLLAPSE_KINDS
 
 
 class AnswersCheck(ProbingCheck):
@@ -96,14 +103,17 @@ class AnswersCheck(ProbingCheck):
 
     @property
     def _has_collapsed(self) -> bool:
-        return len(_MODEL_KINDS.intersection(self._broken)) >= COLLAPSE_KINDS
+        return _are_collapse(self._broken)
 
     def _is_conclusive(self, outcomes: Mapping[str, Outcome]) -> bool:
         """Whether the round itself shows the collapse that the check reports, or that there is none."""
-        found = [outcome for kind, outcome in outcomes.items() if kind in _MODEL_KINDS]
-        if found.count(Outcome.WRONG) >= COLLAPSE_KINDS:
+        wrong = [kind for kind, outcome in outcomes.items() if outcome is Outcome.WRONG]
+        # A cache may have no further hits, and then nothing contradicts its wrong ones.
+        untested = [kind for kind in self._broken if outcomes.get(kind) is Outcome.UNTESTED]
+        if _are_collapse([*wrong, *untested]):
             return self._has_collapsed
-        return found.count(Outcome.RIGHT) >= COLLAPSE_KINDS and not self._has_collapsed
+        right = [kind for kind in _MODEL_KINDS if outcomes.get(kind) is Outcome.RIGHT]
+        return len(right) >= COLLAPSE_KINDS and not self._has_collapsed
 
     def _get_calibrations(self) -> dict[str, Calibration]:
         return {kind: self._records.get_calibration(self._model, kind) for kind in self._kinds}
@@ -134,9 +144,11 @@ class AnswersCheck(ProbingCheck):
             return self._begin_instance()
         calibrated = self._list_calibrated()
         in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
-        requested = [kind for kind in in_use if kind in _MODEL_KINDS] if request > self._completed_request else []
-        if len(requested) >= COLLAPSE_KINDS and (request > self._attempted_request or self.is_due(RETRY_PAUSE_S)):
-            return requested
+        if request > self._completed_request and (request > self._attempted_request or self.is_due(RETRY_PAUSE_S)):
+            # An uncalibrated kind of the cache may be wrong at any time, and would only prolong the round.
+            requested = [kind for kind in in_use if kind in _MODEL_KINDS or kind in _CACHE_KINDS & {*calibrated}]
+            if self._has_collapsed or len(_MODEL_KINDS.intersection(requested)) >= COLLAPSE_KINDS:
+                return requested
         may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
         if may_calibrate and self._list_open() and self._has_room(subject):
             # No other rank begins a round meanwhile.
@@ -188,7 +200,9 @@ class AnswersCheck(ProbingCheck):
         """
         if (recall := self._recalls.get(kind)) is None:
             return True
-        is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), self.params["idle_s"])
+        # The group's restart may wait for the next result of a broken kind, however long its prompt is.
+        period_s = 0.0 if kind in self._broken else self.params["idle_s"]
+        is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), period_s)
         return is_due and not (self._first_rounds_left and recall.length.is_long)
 
     async def _confirm_kinds(self, subject: CheckSubject, weights: Mapping[str, int]) -> bool:
@@ -247,9 +261,9 @@ class AnswersCheck(ProbingCheck):
         if self._broken:
             detail = f"wrong answers to probes of kind {', '.join(self._broken)}"
             # A wrong cache hit may continue the text of a user.
-            if self._broken[0] not in (CACHE, SHARED_CACHE):
+            if self._broken[0] not in _CACHE_KINDS:
                 detail += f", such as {self._wrong_texts.get(self._broken[0], '')[:80]!r}"
-            if set(self._broken) <= {CACHE, SHARED_CACHE}:
+            if _CACHE_KINDS.issuperset(self._broken):
                 detail += ", only when the prompt comes from the cache"
             return fail(detail, broken=len(self._broken), collapsed=self._has_collapsed)
         calibrations = self._get_calibrations()
