@@ -22,7 +22,7 @@ from yrnode.model.routing import Backend, Role
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import component, phase
 from yrnode.policy.group import serving
-from yrnode.policy.ranks import collapses
+from yrnode.policy.ranks import cache_epochs, collapses
 from yrnode.policy.revisions.changed_checks import get_limits
 from yrnode.policy.revisions.withdrawal import list_substitutes
 from yrnode.policy.routing import backends
@@ -36,11 +36,13 @@ class Replicas:
     """Groups of one rank, each on a node of its name. A group is a replica of those with the same first letter.
 
     The groups `d…` decode for the groups `p…`. `restarts` has the groups in the order of their restarts.
+    `models`: the name under which each group caches its blocks, or None if it has no external cache.
     """
 
     def __init__(self, names: str, *, only_exits: bool = False) -> None:
         self.names = tuple(names.split())
         self.now = 1000.0
+        self.models: dict[str, str | None] = dict.fromkeys(self.names, "m")
         self.restarts: list[str] = []
         self.routed: frozenset[str] = frozenset()
         self.settings = RestartSettings(only_exits=only_exits)
@@ -72,7 +74,7 @@ class Replicas:
 
     def _start(self, name: str) -> None:
         """Make the group ready, without a result of its probes."""
-        self.records[name] = replace(self.records[name], state=GroupState.RUNNING)
+        self.records[name] = replace(self.records[name], state=GroupState.RUNNING, collapsed_node="")
         self.ranks[name] = replace(self._create_rank(name), ready_at=self.now)
         self._reset_probes(name)
 
@@ -111,6 +113,14 @@ class Replicas:
         self.records[name] = record(GroupState.STOPPING, nodes=(name,), rollout=RolloutState("2-bbbbbbbb"))
         self.ranks[name] = replace(self.ranks[name], state=ComponentState.STOPPED)
 
+    def _remove(self, name: str) -> None:
+        """Remove the group from the cluster file. etcd keeps its record."""
+        self.names = tuple(other for other in self.names if other != name)
+
+    def _lose(self, name: str) -> None:
+        """Let etcd lose the record of a removed group."""
+        del self.records[name]
+
     def _create_rank(self, name: str):
         rank = create_rank(PASSED, acts=True, generation=self.records[name].generation)
         return replace(rank, spec=replace(rank.spec, name=f"rank/{name}/0", group=name))
@@ -130,7 +140,13 @@ class Replicas:
         decode = tuple(name for name in self.names if name[0] == "d")
         peers = {"p": decode, "d": prefill}
         layouts = {
-            name: GroupLayout((name,), peers=peers.get(name[0], ()), prefill_groups=prefill * (name in decode))
+            name: GroupLayout(
+                (name,),
+                peers=peers.get(name[0], ()),
+                prefill_groups=prefill * (name in decode),
+                key_name=self.models[name] or "",
+                block_format={"model": "m"} if self.models[name] else {},
+            )
             for name in self.names
         }
         components, groups = {}, {}
@@ -175,6 +191,7 @@ class Replicas:
     def _reconcile(self, name: str) -> None:
         state = self.take_snapshot(name)
         self.known[name] = collapses.update_collapses(state)
+        self.records[name] = cache_epochs.update_record(name, self.records[name], state)
         rank = self.ranks[name]
         if rank.state is ComponentState.STOPPED:
             return

@@ -76,6 +76,10 @@ WRITING = {
         engine_polls={"serve": EnginePoll(can_scale_down=True)},
     ),
     G.RESET_FAILURES: snapshot(group=serve(record(failures=1), ready_since=-600.0)),
+    G.RECORD_COLLAPSE: snapshot(
+        group=serve(record(n=2, collapsed_generation=1)),
+        group_layouts={"serve": GroupLayout((ME,), block_format={"model": "m"})},
+    ),
     G.ASSIGN_REVISION: replace(snapshot(), revisions=RevisionView("1-00000000")),
     G.MARK_GOOD: add_node(
         snapshot(group=serve(record(rollout=RolloutState(good="1-00000000")), ready_since=-600.0)), PROTOCOL_VERSION

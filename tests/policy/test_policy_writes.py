@@ -7,7 +7,7 @@ from dataclasses import fields, replace
 import pytest
 
 from tests.policy.snapshots import DEATH, ME, cluster_state, record, serve, snapshot
-from yrnode.model.blocks import BlockKind
+from yrnode.model.blocks import BlockKind, SpoiledBlocks
 from yrnode.model.cluster import ClusterState, Fence, OperatorRequest, StoredRecord
 from yrnode.model.conditions import Condition, KeyUnchanged, NoLaterRequest, RingUnused, SameData
 from yrnode.model.engine_recovery import EngineRecovery
@@ -75,6 +75,8 @@ KEPT = {
     "longest_stall_s": 200.0,
     "longest_start_s": 1800.0,
     "collapsed_generation": 2,
+    "collapsed_node": ME,
+    "spoiled_blocks": (SpoiledBlocks("serve", "model", 2),),
     "incident": Incident("serve/3", NodeTime(), (DEATH,)),
 }
 RESET = {

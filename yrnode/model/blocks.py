@@ -30,5 +30,19 @@ class BlockKind:
         return _may_be_equal(self.name, other.name) and _may_be_equal(self.hash_seed, other.hash_seed)
 
 
+@dataclass(frozen=True, order=True)
+class SpoiledBlocks:
+    """The latest collapse of a group, before which it may have saved corrupted blocks."""
+
+    group: Name
+    key_name: Name
+    """The beginning of their keys. Empty if it is not known, so it may be any name."""
+    number: Count
+    """It rises with each collapse of the group, and is its generation unless that has had several."""
+
+    def may_affect(self, key_name: str) -> bool:
+        return _may_be_equal(self.key_name, key_name)
+
+
 def _may_be_equal(one: str, other: str) -> bool:
     return one == other or not one or not other

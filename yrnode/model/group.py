@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from yrnode.model.blocks import BlockKind
+from yrnode.model.blocks import BlockKind, SpoiledBlocks
 from yrnode.model.cause import Cause
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.formats import OpenEnum
@@ -78,7 +78,11 @@ class GroupRecord:
     started_at: WallTime = 0.0
     """When its members were allowed to start."""
     collapsed_generation: Count = 0
-    """The latest earlier generation whose model had collapsed, or 0 (`policy/ranks/cache_epochs.py`)."""
+    """The number of its latest collapse, as in `SpoiledBlocks`, or 0 (`policy/ranks/cache_epochs.py`)."""
+    collapsed_node: Name = ""
+    """The node that has found that collapse, until the group has passed its probes or starts again."""
+    spoiled_blocks: tuple[SpoiledBlocks, ...] = ()
+    """Those of each model that it has run, and those that removed groups have left for its model."""
 
     @property
     def needs_reports(self) -> bool:
@@ -110,9 +114,9 @@ class GroupRecord:
         return (self.generation, self.state) == (other.generation, other.state)
 
     @property
-    def order(self) -> tuple[int, int, int]:
+    def order(self) -> tuple[int, ...]:
         """A key by which later records are greater. Only an etcd that has lost data has a smaller one than before."""
-        return self.generation, self.state.order, self.recovery.step
+        return self.generation, self.state.order, self.recovery.step, self.collapsed_generation
 
 
 class Phase(OpenEnum):
@@ -168,6 +172,7 @@ class GroupOperation(str, Enum):
     RESET_FAILURES = "reset-failures"  # set the failure count to 0
     ASSIGN_REVISION = "assign-revision"  # write the current revision into a record that has none
     UPDATE_NODES = "update-nodes"  # record the nodes that have joined or left the cache
+    RECORD_COLLAPSE = "record-collapse"  # record that the model has collapsed, or that its collapse is over
     MARK_GOOD = "mark-good"  # record that the running revision has served, or is the one to roll back to
     OPEN_INCIDENT = "open-incident"  # add an incident to the record of a planned restart that takes too long
     CLOSE_INCIDENT = "close-incident"  # remove the incident from the record

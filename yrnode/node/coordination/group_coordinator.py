@@ -93,10 +93,11 @@ class GroupCoordinator:
         group = self.node_state.groups[name]
         self.node_state.accept_record(name, record, now)
         self._save_group(self.node_state.groups[name])
-        if record.order > group.record.order and record.recovery.step:
+        is_same_state = record.has_same_state(group.record)
+        if record.recovery.step > (group.record.recovery.step if is_same_state else 0):
             event = EventType.GROUP_RECOVERING if record.recovery.is_active else EventType.GROUP_RECOVERED
             self.events.emit(group.name, event, describe_step(record.recovery), generation=record.generation)
-        elif record.order > group.record.order:
+        elif not is_same_state:
             cause = record.cause
             incident = record.incident
             if record.state is GroupState.RUNNING and incident is not None and incident.is_final:

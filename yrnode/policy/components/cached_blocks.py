@@ -18,7 +18,6 @@ from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import find_cache
 from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
-from yrnode.policy.ranks.cache_epochs import find_collapsed_generation
 
 MAX_KINDS = 16
 """The limit for one record."""
@@ -143,8 +142,7 @@ def record_left_blocks(update: WriteRecords, facts: Facts) -> WriteRecords:
         if has_run and (last := _get_running_kind(name, old, facts)):
             kinds = _limit_kinds(_add_kind(kinds, last), facts)
         kept = tuple(kind for kind in kinds if kind.cache_generation or not empties_other_store)
-        collapsed = find_collapsed_generation(name, old, records[name], facts)
-        records[name] = replace(records[name], left_blocks=kept, collapsed_generation=collapsed)
+        records[name] = replace(records[name], left_blocks=kept)
     return replace(update, record=records.pop(update.name), coupled_records=records)
 
 

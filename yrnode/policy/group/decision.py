@@ -52,7 +52,7 @@ from yrnode.policy.components import (
     restart,
 )
 from yrnode.policy.group import cache_nodes, coupling, failed_starts, prerequisites, serving
-from yrnode.policy.ranks import engine_recovery, stall_limit
+from yrnode.policy.ranks import cache_epochs, engine_recovery, stall_limit
 from yrnode.policy.revisions import group_revision, trial
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.withdrawal import is_serving
@@ -83,7 +83,9 @@ def decide_action(group: GroupView, facts: Facts) -> SaveRecord | WriteRecords |
         return _require_same_protocol(_restore_record(group, stored, facts), facts)
     if not may_write(group, facts):
         return None
-    return _require_same_protocol(_update_record(group, facts), facts) or _publish_phase(group, facts)
+    # A collapse is recorded first, because a restart ends the rank that shows it.
+    update = _record_collapse(group, facts) or _update_record(group, facts)
+    return _require_same_protocol(update, facts) or _publish_phase(group, facts)
 
 
 def may_write(group: GroupView, facts: Facts) -> bool:
@@ -131,6 +133,13 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, facts: Facts)
     found = f"generation {stored.record.generation}, {stored.record.state.value}" if stored else "no record"
     cause = Cause(Reason.ETCD_DATA_LOST, "etcd lost data", f"it had {found}")
     return write_records(GroupOperation.RESTORE_RECORD, group, cause, group.record, facts)
+
+
+def _record_collapse(group: GroupView, facts: Facts) -> WriteRecords | None:
+    record = cache_epochs.update_record(group.name, group.record, facts)
+    if record == group.record:
+        return None
+    return write_records(GroupOperation.RECORD_COLLAPSE, group, record.cause, record, facts)
 
 
 def _update_record(group: GroupView, facts: Facts) -> WriteRecords | None:
@@ -292,6 +301,7 @@ def _start_group_when_clean(group: GroupView, facts: Facts) -> WriteRecords | No
         nodes=group.nodes,
         replacements=facts.revisions.replacements.count,
         started_at=facts.to_node_time(facts.now).wall,
+        collapsed_node="",
         rollout=replace(group.record.rollout, follows_current=False),
     )
     return write_records(GroupOperation.START, group, group.record.cause, record, facts)

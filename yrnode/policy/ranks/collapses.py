@@ -63,14 +63,16 @@ def update_collapses(facts: Facts) -> dict[str, Collapse]:
 
 def list_failing_groups(facts: Facts) -> Iterator[str]:
     """Yield the group of each running rank that has collapsed, on any node."""
-    yield from (rank.restart_unit for rank in facts.components.values() if _has_collapsed(rank))
+    yield from list_own_failing_groups(facts)
     for name, node in facts.cluster.nodes.items() if facts.cluster_synced else ():
         faults = node.health.faults.ranks if name != facts.node_name else ()
         yield from (fault.group for fault in faults if fault.cause.reason in _COLLAPSE_REASONS)
 
 
-def _has_collapsed(rank: ComponentView) -> bool:
-    return rank.state in PAST_STARTUP and wrong_answers.has_collapsed(rank)
+def list_own_failing_groups(facts: Facts) -> Iterator[str]:
+    """Yield the group of each running rank of this node that has collapsed."""
+    running = (rank for rank in facts.components.values() if rank.state in PAST_STARTUP)
+    return (rank.restart_unit for rank in running if wrong_answers.has_collapsed(rank))
 
 
 def _is_restarting_for_collapse(group: str, facts: Facts) -> bool:
