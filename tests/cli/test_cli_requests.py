@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import threading
 import time
 from dataclasses import asdict, replace
@@ -10,9 +11,10 @@ import pytest
 from pydantic import TypeAdapter
 
 from tests.cli.command_line import run_command
-from tests.cli.test_cli_other_nodes import SECRET, PeerApis
+from tests.cli.test_cli_other_nodes import RANK, SECRET, PeerApis
 from tests.relay.test_fair_queue import FLOOD, OTHER
 from tests.relay.test_open_requests import one_rank
+from yrnode.cli import running_config
 from yrnode.features.requests import command, log_search
 from yrnode.features.requests.log_search import RequestQuery, join_summaries, search_log
 from yrnode.features.requests.request_parser import convert_request, parse_request
@@ -170,6 +172,32 @@ async def test_the_open_requests_of_another_node_are_listed_and_cancelled(relays
         assert await list_open("--cancel", "--client", FLOOD) == (0, [("n1", FLOOD)])
         assert (await ranks.requests["endless"])[0] == 422
         assert await list_open("--open") == (0, [("n1", OTHER)])
+
+
+@pytest.mark.parametrize(
+    ("attempt", "logs"),
+    [
+        ({"rank": RANK}, [(RANK, "n1")]),
+        ({"rank": RANK, "prefill": "rank/serve/0"}, [("rank/serve/0", "n0"), (RANK, "n1")]),
+        ({"group": "serve"}, [("rank/serve/0", "n0"), (RANK, "n1")]),
+        ({}, [("router", "n1")]),
+    ],
+)
+async def test_a_request_leads_to_the_logs_of_its_ranks(relays, attempt, logs, monkeypatch):
+    attempts = [AttemptRecord(**attempt, began_s=began_s, duration_s=30.0) for began_s in (100.0, 130.0)]
+    record = create_record("job", 1000, attempts=attempts)
+    relays.write("n1", record)
+    stamps = {s: time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.time + s)) for s in (0, 100, 160, 300)}
+    relays.log.write_text("".join(f"{stamp} after {s} s\n" for s, stamp in stamps.items()))
+    _, out, _ = await relays.search("job")
+    commands = [shlex.split(line)[1:] for line in out.splitlines() if line.startswith("  yrnode logs")]
+    assert [(words[1], words[-1]) for words in commands] == logs
+    if attempt:
+        # All nodes of the test have addresses of this host.
+        monkeypatch.setenv("YRNODE_NODE", "n0")
+        monkeypatch.setattr(running_config, "find_interface", lambda _: None)
+        _, out, _ = await run_command(*commands[-1], "--config", relays.file)
+        assert [line.partition(" after ")[2] for line in out.splitlines()] == ["100 s", "160 s"]
 
 
 async def test_the_texts_of_another_node_cannot_control_the_terminal_and_have_no_secret(relays):

@@ -17,7 +17,7 @@ from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, re
 from yrnode.cli.client import DaemonLocation, locate_daemon
 from yrnode.cli.configured_secrets import list_configured_secrets
 from yrnode.cli.peer_client import PeerClient, PeerError
-from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config
+from yrnode.cli.running_config import RunningConfig, find_cluster_of_other_node, find_running_config
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.features.requests.log_search import (
@@ -73,7 +73,8 @@ def run(args: argparse.Namespace) -> int:
         print_json(args, asdict(_search_own_node(locate_daemon(args), args.query, cancel=args.cancel)))
         return 0
     query = _build_query(args)
-    summary = join_summaries(_search_relays(args, query), query.limit)
+    running = _find_own_config(args)
+    summary = join_summaries(_search_relays(running, query, cancel=args.cancel), query.limit)
     print_warnings(f"the requests of {node} are missing: {error}" for node, error in summary.missing_nodes.items())
     unread = summary.unread_relays
     print_warnings(f"the open requests of {node} are missing: {error}" for node, error in unread.items())
@@ -84,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
         print_result(args, asdict(summary), format_open(summary, were_cancelled=args.cancel))
         return 1 if summary.missing_nodes else 0
     if query.id:
-        print_result(args, asdict(summary), format_matches(summary))
+        print_result(args, asdict(summary), format_matches(summary, running.cluster))
         return 0
     print_warnings(map(describe_gap, summary.gaps[: query.limit]))
     print_result(args, asdict(summary), format_overview(summary, query.since, query.limit))
@@ -123,12 +124,14 @@ def _build_query(args: argparse.Namespace) -> RequestQuery:
     return RequestQuery(limit, args.id or "", args.client or "", since or 0.0, until, args.key or "", only_open)
 
 
-def _search_relays(args: argparse.Namespace, query: RequestQuery) -> list[RequestSummary]:
-    cancel = args.cancel
+def _find_own_config(args: argparse.Namespace) -> RunningConfig:
     if find_cluster_of_other_node(args):
         # All nodes give the same result.
         args = argparse.Namespace(config=args.config, node=None)
-    running = find_running_config(args)
+    return find_running_config(args)
+
+
+def _search_relays(running: RunningConfig, query: RequestQuery, *, cancel: bool) -> list[RequestSummary]:
     cluster = running.cluster
     own = running.location.node
     searches = {

@@ -6,6 +6,8 @@ import time
 from collections.abc import Sequence
 
 from yrnode.cli.table import format_bytes, format_latency, format_table
+from yrnode.config.cluster import Cluster
+from yrnode.features.requests.rank_logs import list_log_commands
 from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
 from yrnode.relay.protocol.request_record import OPEN, QUEUED, WAITING, name_client
@@ -59,15 +61,15 @@ def describe_gap(gap: LogGap) -> str:
     return f"the access log of {gap.node} does not cover {period}, so the sums may be too low: {gap.reason}"
 
 
-def format_matches(summary: RequestSummary) -> list[str]:
+def format_matches(summary: RequestSummary, cluster: Cluster) -> list[str]:
     """Describe each request. There are several if a client has used an ID again, or if it is that of a trace."""
-    texts = ["\n".join(_describe_request(request)) for request in (*summary.open, *summary.latest)]
+    texts = ["\n".join(_describe_request(request, cluster)) for request in (*summary.open, *summary.latest)]
     if (count := summary.open_count + summary.count) > len(texts):
         texts.append(f"{count} requests have this ID; -n shows more of them")
     return ["\n\n".join(texts)]
 
 
-def _describe_request(request: LoggedRequest) -> list[str]:
+def _describe_request(request: LoggedRequest, cluster: Cluster) -> list[str]:
     facts = {
         "id": request.id,
         "time": f"{_format_moment(request.time)}, at the relay of {request.node}",
@@ -87,7 +89,10 @@ def _describe_request(request: LoggedRequest) -> list[str]:
     width = max(map(len, facts))
     lines = [f"{name:<{width}}  {sanitize_text(value)}" for name, value in facts.items() if value]
     rows = [_format_attempt_row(number, attempt) for number, attempt in enumerate(request.attempts, 1)]
-    return [*lines, "", *format_table(ATTEMPT_TITLES, rows)] if rows else lines
+    if not rows:
+        return lines
+    commands = (f"  {sanitize_text(command)}" for command in list_log_commands(request, cluster))
+    return [*lines, "", *format_table(ATTEMPT_TITLES, rows), "", "to see the logs of that time:", *commands]
 
 
 def _format_request_row(request: LoggedRequest) -> Sequence[object]:
