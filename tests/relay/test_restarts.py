@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import random
 import signal
 import socket
 from urllib.parse import urlsplit
@@ -88,6 +89,40 @@ async def test_restarts_lose_no_request_although_a_rank_and_the_daemon_are_kille
         assert not [event for event in node.find_events("stopping") if event["target"] == "router"]
         assert node.stop() == 0
         assert node.left() == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+async def test_restarts_cut_no_request_although_the_relays_are_paused():
+    async def pause_at_random():
+        draw = random.Random(1)
+        for _ in range(1000):
+            await asyncio.sleep(draw.uniform(0.5, 4))
+            relays.update(await asyncio.to_thread(list_relay_processes, node))
+            running = [each for each in relays if not have_ended([each])]
+            paused = [each for each in sorted(running, key=lambda each: each.pid) if draw.random() < 0.7]
+            send_signal(paused, signal.SIGSTOP)
+            try:
+                await asyncio.sleep(draw.uniform(0, 8))
+            finally:
+                send_signal(paused, signal.SIGCONT)
+
+    def send_signal(processes, number):
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+    relays = set()
+    group = {**GROUP, "env": {"VLLM_API_KEY": KEY}}
+    with relayed({"blue": group, "green": group}, relay={"processes": 2}) as node:
+        node.wait_for_state()
+        pausing = asyncio.create_task(pause_at_random())
+        try:
+            await restart_under_load(node, "router", restarts=10, streams=20, tokens=200, rate=5)
+            assert not pausing.done()
+        finally:
+            pausing.cancel()
+        assert not [event for event in node.find_events("stopping") if event["target"] == "router"]
 
 
 @pytest.mark.skipif("YRNODE_VLLM_ROUTER" not in os.environ, reason="needs vllm-router")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import math
 import sys
 import time
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -34,6 +35,7 @@ from yrnode.relay.pass_through import pass_through
 from yrnode.relay.protocol.request_id import ID_HEADER
 from yrnode.relay.protocol.request_record import LOST
 from yrnode.relay.request_trace import get_trace, is_test_request
+from yrnode.util.loop_monitor import get_loop_time
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -56,7 +58,7 @@ class RelayEntry:
         self.guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
         self.active = 0
         """The number of requests that have not ended."""
-        self.answered_at = 0.0
+        self.answered_at = -math.inf
         self.is_leaving = False
         """Whether each response closes its connection, so that the client's next request reaches another process."""
 
@@ -113,7 +115,7 @@ class RelayEntry:
             finally:
                 self.active -= 1
                 context.bodies.used_bytes -= sum(sizes)
-                self.answered_at = time.monotonic()
+                self.answered_at = get_loop_time()
 
     def _reserve_capacity(self, request: web.Request) -> AbstractContextManager[None]:
         """Return a context that counts the request's connection as busy. Raises RelayError at a saturation."""

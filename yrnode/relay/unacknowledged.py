@@ -6,6 +6,7 @@ window, and the sender then probes instead of retransmitting. `TCP_USER_TIMEOUT`
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import struct
@@ -25,6 +26,13 @@ _DISCARD_ON_CLOSE = struct.pack("ii", 1, 0)
 
 class UnacknowledgedError(aiohttp.ClientConnectionError):
     """The other host has stopped acknowledging the bytes of a request."""
+
+
+class WatchedConnector(aiohttp.TCPConnector):
+    def watch_acknowledgements(self) -> None:
+        """From now on, end each request whose bytes are not acknowledged. One timer serves all connections."""
+        asyncio.get_running_loop().call_later(CHECK_PERIOD_S, self.watch_acknowledgements)
+        abort_unacknowledged(self._acquired)
 
 
 def abort_unacknowledged(connections: Iterable[ResponseHandler]) -> None:

@@ -13,7 +13,7 @@ import time
 from yrnode.util.scheduling import compute_delay
 
 TICK_S = 0.5
-JITTER_S = 0.05
+JITTER_S = 0.1
 """The clock stands still while a tick is later than this."""
 LATE_S = 2.0
 """A tick that is later than this is reported as a stall."""
@@ -75,6 +75,10 @@ def exclude_stalls(monitor: LoopMonitor) -> None:
 def get_loop_time() -> float:
     """Return the time of the running event loop, for the age of an event that this process has to receive.
 
-    After `exclude_stalls`, it cannot be compared with `time.monotonic`, or with the time of another process.
+    After `exclude_stalls`, it cannot be compared with `time.monotonic`, or with the time of another process. A
+    thread without a loop gets `time.monotonic`.
     """
-    return asyncio.get_running_loop().time()
+    try:
+        return asyncio.get_running_loop().time()
+    except RuntimeError:
+        return time.monotonic()

@@ -21,6 +21,7 @@ from yrnode.process.launch import InstanceOwner, launch_instance
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.specs import explain_exit
+from yrnode.util.loop_monitor import get_loop_time
 
 POLL_PERIOD_S = 0.05
 
@@ -59,9 +60,9 @@ class Successor:
 
     async def wait_until(self, instance: Instance, is_done: Callable[[], bool]) -> Cause | None:
         """Wait until the condition holds. Return why the successor has failed before that, if it has."""
-        deadline = time.monotonic() + self.spec.start_timeout_s
+        deadline = get_loop_time() + self.spec.start_timeout_s
         while self._exit is None and not is_done():
-            if time.monotonic() >= deadline:
+            if get_loop_time() >= deadline:
                 message = f"did not get its keys and ranks within {self.spec.start_timeout_s:g} s"
                 return Cause(Reason.START_TIMEOUT, message, "", self.spec.name)
             await asyncio.sleep(POLL_PERIOD_S)
