@@ -17,8 +17,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.facts import Connection, ReplicaFailure
-from yrnode.model.group import Phase
-from yrnode.model.incident import Incident, NodeTime
+from yrnode.model.group import Phase, PhaseReport
+from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.known_errors import CACHE_COPY, KNOWN_ERRORS, PROCESS_DIED, UNEQUAL_WEIGHTS, is_victim
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
@@ -33,7 +33,19 @@ START_FAILED = replace(RAISED, reason=Reason.START_FAILED)
 
 def restart(cause, *culprits, incident="pre/2", is_final=True):
     found = Incident(incident, NodeTime(), culprits or (cause,), is_final=is_final)
-    return set_group(SERVICE, "pre", 2, Phase.STARTING, cause=cause, incident=found)
+    return set_group(SERVICE, "pre", 2, Phase.STOPPING, cause=cause, incident=found)
+
+
+def report(phase, *causes, generation=2, detail=""):
+    """Return a restart whose incident is not final, with this report of the group's node."""
+    snapshot = restart(EXITED, is_final=False)
+    own = PhaseReport(generation, phase, detail=detail, ended=tuple(FaultReport(each, NodeTime()) for each in causes))
+    return replace(snapshot, cluster=snapshot.cluster.with_phase_report("pre", "n1", own))
+
+
+def couple(snapshot, own):
+    snapshot = set_group(snapshot, "dec", 2, incident=snapshot.cluster.records["pre"].record.incident)
+    return replace(snapshot, cluster=snapshot.cluster.with_phase_report("dec", "n2", own))
 
 
 def add_backend(snapshot, *, listed=False, substitutes=()):
@@ -48,6 +60,14 @@ REMOVALS = {
     "an exception of another rank": (restart(EXITED, RAISED), "raised"),
     "an exception in an earlier incident": (restart(EXITED, RAISED, incident="pre/1"), "other"),
     "the logs are still compared": (restart(EXITED, is_final=False), "unknown"),
+    "an exit is reported, and its log is still searched": (report(Phase.STOPPING, EXITED), "unknown"),
+    "the node has not reported": (report(Phase.READY, generation=1), "unknown"),
+    "an exception of a rank that survives its stop": (report(Phase.STOPPING, RAISED), "raised"),
+    "an exception before a backoff": (report(Phase.CLEAN, EXITED, RAISED), "raised"),
+    "an exit before a backoff": (report(Phase.CLEAN, EXITED), "other"),
+    "an exit of a group that has failed": (report(Phase.FAILED, EXITED), "other"),
+    "an exit before an operator's stop": (report(Phase.STOPPED, EXITED), "other"),
+    "an exit, and a start that must wait": (report(Phase.STOPPING, EXITED, detail="needs worker"), "other"),
     "an exit without an error": (restart(EXITED), "other"),
     "a killed server": (restart(Cause(Reason.KILLED, "was killed"), is_final=False), "other"),
     "a killed engine": (restart(replace(EXITED, error=PROCESS_DIED.name)), "other"),
@@ -74,6 +94,18 @@ def list_new_removals(snapshot):
 @pytest.mark.parametrize(("snapshot", "cause"), REMOVALS.values(), ids=REMOVALS)
 def test_why_a_group_was_removed(snapshot, cause):
     assert list_new_removals(snapshot) == ([("pre", cause)] if cause else [])
+
+
+@pytest.mark.parametrize(
+    ("other", "cause"),
+    [
+        (PhaseReport(2, Phase.STOPPING), "unknown"),
+        (PhaseReport(2, Phase.CLEAN), "other"),
+        (PhaseReport(2, Phase.CLEAN, ended=(FaultReport(RAISED, NodeTime()),)), "raised"),
+    ],
+)
+def test_the_cause_of_a_removal_may_be_in_a_coupled_group(other, cause):
+    assert ("pre", cause) in list_new_removals(couple(report(Phase.CLEAN, EXITED), other))
 
 
 @pytest.mark.parametrize("reason", [Reason.HUNG, Reason.EXITED, Reason.OPERATOR])

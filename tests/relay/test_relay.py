@@ -120,6 +120,7 @@ async def test_a_stream_without_marks_is_not_resumed(end, code):
     async with relay_before(router) as relay:
         answer = await relay.stream()
         assert (answer.parts["text"], (answer.error or {}).get("code")) == ("a", code)
+        assert ("EngineCore encountered" in str(answer.error)) == (DEAD in end)
 
 
 async def test_only_the_streams_of_a_silent_group_move():

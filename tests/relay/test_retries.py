@@ -11,8 +11,10 @@ from aiohttp import web
 from tests.relay.test_relay import SERVING, WHOLE, count_up, remove
 from tests.support.marked_streams import answer_request
 from tests.support.relay import relay_before
+from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from tests.support.waiting import until
 from yrnode.injected.middleware import marks, switch
+from yrnode.relay.errors import parse_error_event
 from yrnode.relay.retry_budget import MAX_BURST
 
 ENGINE_DEAD = "The server had an error while processing your request."
@@ -163,29 +165,59 @@ async def test_the_second_error_is_passed_on_when_its_rank_answers(query):
     assert "secret" not in log
 
 
-async def test_an_error_in_the_middle_of_a_stream_is_passed_on_but_not_that_of_its_resumption(monkeypatch):
+@pytest.mark.parametrize("path", [TEXT, CHAT, MESSAGES, RESPONSES])
+@pytest.mark.parametrize("kind", ["resumable", "not resumable", "resumed after a break"])
+async def test_an_error_in_the_middle_of_a_stream_is_passed_on(path, kind, monkeypatch):
     monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+    attempts = []
 
     async def rank(request):
         body = await request.json()
-        if body["prompt"] != "tools":
+        if not body.get("stream"):
             return web.json_response({})
-        stream = answer_request("/v1/completions", body, "abcdefghijkl", fails_at=10)
-        text = b"it quotes the ticket" if marks.GUARD in body[marks.ARGUMENTS] else b"the tool parser has failed"
+        attempts.append(body)
+        stream = answer_request(path, body, "abcdefghijkl", fails_at=10)
+        if path == RESPONSES:
+            # vLLM has this event only for some errors, and otherwise breaks the stream off.
+            stream += b'event: error\ndata: {"type":"error","error":{"message":"the engine has died","code":500}}\n\n'
+        if len(attempts) == 1 and kind == "resumed after a break":
+            stream = stream[: stream.index(b"the engine has died")]
+        text = b"a later error" if len(attempts) > 1 and kind == "resumable" else b"the parser has failed"
         return web.Response(body=stream.replace(b"the engine has died", text), content_type="text/event-stream")
 
     async def send_others():
         await asyncio.gather(*(post(relay, str(number)) for number in range(24)))
         return stream.done()
 
-    async with relay_before_ranks(rank) as relay:
-        body = {"model": "tiny", "prompt": "tools", "stream": True}
-        response = await relay.http.post(f"{relay.url}/v1/completions", json=body)
+    async with relay_before_ranks(rank, sends_tickets=kind != "not resumable") as relay:
+        response = await relay.http.post(relay.url + path, json={"model": "tiny", "prompt": "a", "stream": True})
         stream = asyncio.create_task(response.text())
         await until(send_others)
-    *events, error = stream.result().removesuffix("data: [DONE]\n\n").strip().split("\n\n")
-    assert len(events) == 10
-    assert "the tool parser has failed" in error
+    *events, error = stream.result().strip().split("\n\n")
+    assert [sum(f'"{word}"' in event for event in events) for word in "abcdefghijk"] == [1] * 10 + [0]
+    assert parse_error_event(error.encode()).body.count(b'"message":"the parser has failed"')
+    assert error.startswith("event: error\n") == (path in (MESSAGES, RESPONSES))
+    assert (len(attempts) == 1) == (kind == "not resumable")
+
+
+async def test_the_error_of_a_rank_that_has_not_taken_the_ticket_is_not_passed_on():
+    attempts = []
+
+    async def rank(request):
+        if not (await request.json()).get("stream"):
+            return web.json_response({})
+        attempts.append(request)
+        return await count_up(request, 10) if len(attempts) == 1 else create_error(message=await request.text())
+
+    async def send_others():
+        await asyncio.gather(*(post(relay, str(number)) for number in range(24)))
+        return answer.done()
+
+    async with relay_before_ranks(rank) as relay:
+        answer = relay.stream()
+        await until(send_others)
+    assert answer.result().error["code"] == "stream_lost"
+    assert marks.TICKET not in str(answer.result().error)
 
 
 async def test_retries_beyond_the_budget_are_not_dropped():

@@ -126,6 +126,7 @@ def test_the_decision_after_a_failure(cause, earlier, decision):
     assert decide(can_continue=True, has_error=True) == decision
     assert decide(can_continue=True, has_error=False) == decision.replace("PASS_ON", "REFUSE")
     assert decide(can_continue=False, has_error=False) == "REFUSE"
+    assert decide(can_continue=False, has_error=True) == "PASS_ON"
 
 
 @pytest.mark.parametrize(("crashes", "decision"), [(2, "REPLAY"), (3, "REFUSE")])

@@ -26,7 +26,7 @@ from yrnode.relay.client import RelayClient
 from yrnode.relay.comparison import RejectionComparison
 from yrnode.relay.context import RelayContext
 from yrnode.relay.diagnosis import START_S, AttemptDiagnosis
-from yrnode.relay.errors import RelayError
+from yrnode.relay.errors import RelayError, read_message
 from yrnode.relay.failure_cause import ClusterHealth, FailureCause, find_failure_cause
 from yrnode.relay.permits import Permit
 from yrnode.relay.protocol.outcome import TIMEOUTS, AttemptOutcome
@@ -36,6 +36,7 @@ from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
 from yrnode.relay.routes import select_groups, select_limited_model
 from yrnode.relay.waiting import RequestWait
+from yrnode.util.loop_monitor import get_loop_time
 
 MAX_PERMIT_S = 60.0
 """The longest time for which an attempt without progress keeps its permit, and so delays other requests."""
@@ -63,7 +64,7 @@ class RelayDelivery:
         """
         self._kept_target: Target | None = None
         self._own_error: web.Response | None = None
-        """The rank's error in the last attempt that has not resumed a stream."""
+        """The latest error of a rank that the client may see."""
         self._task = asyncio.current_task()
         self._cancellation: tuple[str, RelayError] | None = None
         """The outcome and the error with which the request is being cancelled."""
@@ -195,6 +196,8 @@ class RelayDelivery:
         """
         client = self._client
         failed_at = time.monotonic()
+        # A stall of this process must not count as the duration of a fault.
+        loop_time = get_loop_time()
         place = f" (group {attempt.group})" if attempt.group else ""
         client.trace.record.last_failure = outcome.value + place
         if attempt.stream.refusal:
@@ -202,14 +205,15 @@ class RelayDelivery:
             self._require_another_group(attempt.stream.refusal)
         diagnosis = await self._diagnose(attempt, outcome)
         cause = find_failure_cause(diagnosis.describe_failure(self._history.hung_groups))
-        # The error of a resumed request may quote its ticket.
-        if not attempt.is_replay:
-            self._own_error = attempt.error
-        has_error = attempt.error is not None and self._own_error is not None
+        self._record_error(attempt)
+        # For a dead engine, the code `stream_lost` shows the client that it may send the request again.
+        is_lost = outcome is AttemptOutcome.ENGINE_DEAD and not client.can_continue
+        has_error = attempt.error is not None and self._own_error is not None and not is_lost
         decision = decide_retry(
-            cause, self._history, failed_at, can_continue=client.can_continue, has_error=has_error
+            cause, self._history, loop_time, can_continue=client.can_continue, has_error=has_error
         )
-        self._record_failure(cause, attempt, failed_at)
+        self._history.record_failure(cause, loop_time)
+        self._prepare_next_attempt(cause, attempt, failed_at)
         if cause is FailureCause.HANG:
             self._history.hung_groups |= {removal["group"] for removal in diagnosis.list_removals()}
 
@@ -226,6 +230,12 @@ class RelayDelivery:
         await self._await_backoff(attempt, outcome, failed_at)
         await self._await_next_attempt()
         return None
+
+    def _record_error(self, attempt: RelayAttempt) -> None:
+        """Keep the error for the client, preferably that of an attempt which has not resumed the stream."""
+        # A rank that has not taken the ticket may quote it.
+        if not attempt.is_replay or (self._own_error is None and attempt.stream.is_marked):
+            self._own_error = attempt.error
 
     def _require_another_group(self, refusal: str) -> None:
         """Raise RelayError for a stream that a rank cannot resume, unless another replica may have its weights."""
@@ -323,7 +333,10 @@ class RelayDelivery:
         if outcome in TIMEOUTS:
             return RelayError(504, "answer_timeout", outcome.value)
         if not self._client.can_continue:
-            return RelayError(502, "stream_lost", "the response was interrupted, and this request cannot be resumed")
+            message = "the response was interrupted, and this request cannot be resumed"
+            if self._own_error is not None:
+                message += f"; the rank's error: {read_message(self._own_error)}"
+            return RelayError(502, "stream_lost", message)
         if cause is FailureCause.FAILED_TRANSFER:
             message = (
                 f"decode aborted {self._history.failures[cause]} attempts, probably because the KV transfer "
@@ -336,8 +349,7 @@ class RelayDelivery:
         code = "stream_lost" if self._client.writes else "no_answer"
         return RelayError(502, code, message, is_final=cause in (FailureCause.HANG, FailureCause.SECOND_HANG))
 
-    def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, failed_at: float) -> None:
-        self._history.record_failure(cause, failed_at)
+    def _prepare_next_attempt(self, cause: FailureCause, attempt: RelayAttempt, failed_at: float) -> None:
         self._kept_target = attempt.target if should_keep_rank(cause, self._history) else None
         if cause is FailureCause.HANG and not attempt.stream.events:
             self._history.was_moved_for_hang = True

@@ -1,13 +1,18 @@
 """After a failed attempt, wait for a sign of its cause, and quarantine the request if it may have caused a crash.
 
 There are two signs: the daemon removes the rank, or the rank responds to another request.
+
+The cause of a crash may stay open for as long as the group cannot stop or restart. So while another replica serves,
+a request waits only briefly for it, and then goes on as a suspect. It waits longer only if the cause decides
+whether it is refused, and then delays no other request.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 
 from yrnode.relay.attempt import RelayAttempt
 from yrnode.relay.client import RelayClient
@@ -18,6 +23,8 @@ from yrnode.relay.permits import Permit
 from yrnode.relay.protocol.messages import BlockedRequest, RemovalCause, RemovedBackend
 from yrnode.relay.protocol.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcome
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
+from yrnode.relay.state_updates import SILENT_CAUSES, list_serving_groups
+from yrnode.util.loop_monitor import get_loop_time
 
 START_S = 2.0
 """The time after which a request without a stream counts as having made progress, since it has no events."""
@@ -67,7 +74,10 @@ class AttemptDiagnosis:
         is_aborted = outcome is AttemptOutcome.RANK_ERROR and attempt.has_generation_error
         self._may_be_failed_load = is_aborted and allows_failed_load
         self._may_be_failed_transfer = is_aborted and attempt.needs_transfer and not attempt.stream.events
+        self._presumes_crash = False
+        """Whether the failure counts as a crash, because the request has gone on before its cause was known."""
         self._failed_at = time.monotonic()
+        self._waiting_since = get_loop_time()
 
     async def run(self, permit: Permit, *, is_retry: bool, was_interrupted: bool) -> None:
         """Wait for a sign of the failure's cause, and quarantine the request if it may have crashed the engine.
@@ -78,7 +88,7 @@ class AttemptDiagnosis:
             if not self._expects_sign:
                 return
             if self._is_early(was_interrupted):
-                await self._examine_early_failure(permit.batch_size)
+                await self._examine_early_failure(permit)
             else:
                 await self._await_sign(REMOVAL_S)
         finally:
@@ -158,21 +168,62 @@ class AttemptDiagnosis:
             return self._attempt.stream.events < PROOF_EVENTS
         return was_interrupted or self._failed_at - self._attempt.began_at < START_S
 
-    async def _examine_early_failure(self, batch_size: int) -> None:
+    async def _examine_early_failure(self, permit: Permit) -> None:
         quarantine = self._context.quarantine
         fingerprint = self._client.fingerprint
+        batch_size = permit.batch_size
         quarantine.escalate(fingerprint, QuarantineState.HELD, 2 * CRASH_REPORT_S)
-        await self._await_sign(CRASH_REPORT_S if self._is_removal_certain else SLOW_REMOVAL_S)
-        await self._context.updates.wait_until(self._are_causes_known, CRASH_REPORT_S)
+        await self._await_cause(unless=partial(self._may_go_on, was_suspect=batch_size > 0))
+        state = choose_state_after_crash(batch_size)
+        may_be_refused = state is QuarantineState.BLOCKED or (self._attempt.was_moved_for_hang and self._has_hung)
+        if may_be_refused and self._is_cause_open and self._may_go_on(was_suspect=batch_size > 0):
+            await self._await_cause_without(permit)
         if crash := self._find_crash():
-            state = choose_state_after_crash(batch_size)
             quarantine.escalate(fingerprint, state, self._context.settings.refuse_for)
             if state is QuarantineState.BLOCKED:
                 self._report_blocked_request(crash)
-            if batch_size:
-                # A process that has not received this removal yet would blame its next batch for it.
-                await asyncio.sleep(STATE_SPREAD_S)
+        elif self._is_cause_open:
+            self._presumes_crash = True
+            quarantine.escalate(fingerprint, min(state, QuarantineState.ISOLATED), self._context.settings.refuse_for)
+        if permit.batch_size and (crash or self._presumes_crash):
+            # A process that has not received this removal yet would blame its next batch for it.
+            await asyncio.sleep(STATE_SPREAD_S)
         quarantine.release(fingerprint, QuarantineState.HELD)
+
+    async def _await_cause(self, unless: Callable[[], bool] = lambda: False) -> None:
+        await self._await_sign(CRASH_REPORT_S if self._is_removal_certain else SLOW_REMOVAL_S, unless)
+        await self._context.updates.wait_until(lambda: self._are_causes_known() or unless(), CRASH_REPORT_S)
+
+    async def _await_cause_without(self, permit: Permit) -> None:
+        """Let the other requests go on, while this one and its copies wait for the cause."""
+        quarantine = self._context.quarantine
+        fingerprint = self._client.fingerprint
+        earlier = quarantine.get_state(fingerprint)
+        quarantine.release(fingerprint, QuarantineState.SUSPECT, QuarantineState.ISOLATED)
+        quarantine.escalate(fingerprint, QuarantineState.HELD, 2 * CRASH_REPORT_S)
+        await asyncio.sleep(STATE_SPREAD_S)
+        permit.release()
+        await self._await_cause()
+        if earlier.is_suspected:
+            quarantine.escalate(fingerprint, earlier, self._context.settings.refuse_for)
+
+    def _may_go_on(self, *, was_suspect: bool) -> bool:
+        """Return whether the request has waited long enough for the cause, because another replica serves."""
+        state = self._context.updates.state
+        if state is None or get_loop_time() - self._waiting_since < SLOW_REMOVAL_S:
+            return False
+        serving = set(list_serving_groups(state, self._client.demand.model))
+        if was_suspect and self._attempt.group in serving:
+            # The next batch could reach the dying engine, and would be blamed for it.
+            return False
+        return bool(serving - {self._attempt.group})
+
+    @property
+    def _is_cause_open(self) -> bool:
+        """Whether the attempt may have crashed an engine, about which the daemon has not reported yet."""
+        if self.list_removals():
+            return any(removal["cause"] == "unknown" for removal in self._list_blamable_removals())
+        return self._is_removal_certain and self._attempt.group != self._dying_group
 
     @property
     def _is_removal_certain(self) -> bool:
@@ -183,9 +234,11 @@ class AttemptDiagnosis:
             and self._attempt.group in state["groups"]
         )
 
-    async def _await_sign(self, patience_s: float) -> None:
-        left_s = self._failed_at + patience_s - time.monotonic()
-        await self._context.updates.wait_until(lambda: self.list_removals() or self._rank_answers(), left_s)
+    async def _await_sign(self, patience_s: float, unless: Callable[[], bool] = lambda: False) -> None:
+        left_s = self._waiting_since + patience_s - get_loop_time()
+        await self._context.updates.wait_until(
+            lambda: self.list_removals() or self._rank_answers() or unless(), left_s
+        )
 
     def _rank_answers(self) -> bool:
         if self._outcome is AttemptOutcome.ENGINE_DEAD:
@@ -199,20 +252,24 @@ class AttemptDiagnosis:
         """List the removals that this attempt may have caused."""
         return [removal for removal in self.list_removals() if removal["group"] != self._dying_group]
 
+    @property
+    def _has_hung(self) -> bool:
+        return any(removal.get("restarts_for_hang") for removal in self._list_blamable_removals())
+
     def _find_crash(self) -> RemovedBackend | None:
         return next((removal for removal in self._list_blamable_removals() if removal["cause"] == "raised"), None)
 
     def _find_removal_cause(self) -> RemovalCause | None:
         if not self.list_removals():
-            return None
+            return "raised" if self._presumes_crash else None
         if self._attempt.stream.events >= PROOF_EVENTS:
             return "other"
         if self._find_crash():
             return "raised"
-        removals = self._list_blamable_removals()
-        if any(removal.get("restarts_for_hang") for removal in removals):
+        if self._has_hung:
             return "hung"
-        return next((removal["cause"] for removal in removals), "other")
+        cause: RemovalCause = next((removal["cause"] for removal in self._list_blamable_removals()), "other")
+        return "raised" if self._presumes_crash and cause not in SILENT_CAUSES else cause
 
     def _report_blocked_request(self, crash: RemovedBackend) -> None:
         client = self._client

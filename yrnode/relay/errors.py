@@ -81,8 +81,7 @@ def refuse_context_error(body: bytes) -> None:
 
 def format_error_event(path: str, answer: web.Response, sequence_number: int) -> bytes:
     """Turn an error of the relay, a router or a rank into the last event of a stream."""
-    data = answer.body if isinstance(answer.body, bytes) else b""
-    error = _find_error(data) or {"message": data.decode(errors="replace") or answer.reason, "code": answer.status}
+    error = _read_error(answer)
     body = _build_body(path, answer.status, error)
     if path.endswith(marks.RESPONSES):
         # OpenAI's schema has these fields at the top, but its package raises an exception only for nested ones.
@@ -101,6 +100,15 @@ def parse_error_event(event: bytes) -> web.Response:
     if not (isinstance(status, int) and 400 <= status < 600):
         status = _STATUS_BY_TYPE.get(str(error.get("type")), 500)
     return web.Response(status=status, body=data, content_type="application/json")
+
+
+def read_message(answer: web.Response) -> str:
+    return str(_read_error(answer).get("message", answer.reason))
+
+
+def _read_error(answer: web.Response) -> dict[str, Any]:
+    data = answer.body if isinstance(answer.body, bytes) else b""
+    return _find_error(data) or {"message": data.decode(errors="replace") or answer.reason, "code": answer.status}
 
 
 def _build_body(path: str, status: int, error: dict[str, Any]) -> dict[str, Any]:

@@ -46,11 +46,12 @@ class EventStreamReader:
         """Whether the engine has ended the request with an error. An error event may follow, but need not."""
         self.interruption = ""
         """Why the rank has ended the attempt, as a value of `Interruption`."""
+        self.is_marked = False
+        """Whether our middleware has taken the request's ticket, and marks the events."""
         self._client = client
         self._earlier_events = client.events
         self._on_proof = on_proof
         self._is_resumed = client.writes > 0
-        self._is_marked = False
         self._has_output = not client.api
         """Whether real output has arrived. Until then a stream without marks is held, so that it can be retried."""
         self._has_end_mark = False
@@ -113,7 +114,7 @@ class EventStreamReader:
     @property
     def _is_steady(self) -> bool:
         """Whether the fast path may take over, because further events with their marks need only be forwarded."""
-        return self._is_marked and not self._held and not self._rest and self.events >= PROOF_EVENTS
+        return self.is_marked and not self._held and not self._rest and self.events >= PROOF_EVENTS
 
     def _read_blocks(self, data: bytes) -> int:
         """Parse received bytes into events and marks, and return how many of the held events the client may get."""
@@ -139,23 +140,23 @@ class EventStreamReader:
                 self._read_comment(block)
             elif block and not self.has_generation_error:
                 self._held.append(block)
-                if not self._is_marked and (self._has_output or not is_empty_event(block)):
+                if not self.is_marked and (self._has_output or not is_empty_event(block)):
                     self._has_output = True
                     safe = len(self._held)
-        if self._is_resumed and self._held and not self._is_marked:
+        if self._is_resumed and self._held and not self.is_marked:
             self.is_replay_ignored = True
             return 0
         return safe
 
     def _read_closing_event(self, event: bytes) -> None:
-        is_trusted = self._has_end_mark or not self._is_marked
+        is_trusted = self._has_end_mark or not self.is_marked
         if event.startswith(marks.ERROR_EVENTS):
             error = parse_error_event(event)
             if marks.is_server_error(event) or error.status == _BUSY:
                 self.error = error
                 return
             self.passed_status = error.status
-        is_empty = not (self._is_marked or self._has_output or self._is_complete)
+        is_empty = not (self.is_marked or self._has_output or self._is_complete)
         if is_empty and event.startswith((marks.DONE, marks.MESSAGE_STOP)):
             self.has_generation_error = True
         self._held.append(event)
@@ -180,7 +181,7 @@ class EventStreamReader:
         elif word == marks.END:
             self._has_end_mark = True
         elif word in (marks.BEGIN, marks.PLAIN):
-            self._is_marked = word == marks.BEGIN
+            self.is_marked = word == marks.BEGIN
             self.group = text
 
     def _release(self, count: int) -> bytes:

@@ -112,7 +112,7 @@ def decide_retry(
     with an error that the client may see.
     """
     if not can_continue:
-        return RetryDecision.REFUSE
+        return RetryDecision.PASS_ON if has_error else RetryDecision.REFUSE
     rule = _RULES[cause]
     if _count_earlier_failures(cause, history) + 1 < rule.max_failures:
         return rule.decision
