@@ -412,3 +412,11 @@ def test_a_headless_rank_without_canaries_hangs_if_it_stays_stopped(stopped_s: f
         )
         is not None
     ) is hangs
+
+
+@pytest.mark.parametrize(("timeouts", "hangs"), [(1, False), (2, True)])
+def test_a_stopped_relay_is_restarted_only_after_two_timeouts(timeouts: int, hangs: bool) -> None:
+    base = view("router")
+    spec = replace(base.spec, checks=(REAL_CHECKS["relay.process"], REAL_CHECKS["relay.health"]))
+    checks = {"process": create_history(FROZEN), "health": CheckHistory(LATE, consecutive_failures=timeouts)}
+    assert (find_hang(replace(base, spec=spec, checks=checks)) is not None) == hangs

@@ -52,6 +52,8 @@ class CheckSpec:
     """False if it only reports."""
     confirmed_by: tuple[str, ...] = ()
     """Its failure is a hang only if one of these checks fails too."""
+    confirming_failures: int = 1
+    """The consecutive failures with which it confirms another check."""
     hang_measurement: str | None = None
     """With `confirmed_by`: a failure without this measurement is not the component's fault."""
     is_signal: bool = False

@@ -20,7 +20,7 @@ def find_hang(component: ComponentView) -> Cause | None:
             continue
         for second in component.spec.checks:
             result = component.checks[second.name].last_result
-            if second.name in first.confirmed_by and second.triggers_restart and result.status is CheckStatus.FAIL:
+            if second.name in first.confirmed_by and _confirms_hang(second, component.checks[second.name]):
                 message = f"hangs: checks {first.name} and {second.name} fail together"
                 detail = f"{component.checks[first.name].last_result.detail}; {result.detail}"
                 return Cause(Reason.HUNG, message, detail, component.name)
@@ -31,3 +31,8 @@ def _shows_hang(check: CheckSpec, history: CheckHistory) -> bool:
     result = history.last_result
     is_to_blame = check.hang_measurement is None or check.hang_measurement in result.measurements
     return check.triggers_restart and history.failing and result.status is CheckStatus.FAIL and is_to_blame
+
+
+def _confirms_hang(check: CheckSpec, history: CheckHistory) -> bool:
+    is_failing = history.last_result.status is CheckStatus.FAIL
+    return check.triggers_restart and is_failing and history.consecutive_failures >= check.confirming_failures

@@ -90,8 +90,8 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
 def _build_checks(host: Host, router: Router, params: RelayParams) -> tuple[CheckSpec, ...]:
     # The settings of `router.health` are meant for a URL, and a longer period would delay the list of ranks.
     name = "relay" if router.is_relay else "health"
-    # A restart loses its streams, so a busy relay gets much time.
-    health = CheckSpec(name, period_s=0.5, timeout_s=5.0, gate=True, params=params)
+    # A restart loses its streams, so a busy relay gets much time, and a stopped one gets two timeouts.
+    health = CheckSpec(name, period_s=0.5, timeout_s=5.0, gate=True, confirming_failures=2, params=params)
     tests = build_request_checks(host, get_router_url(host.cluster, host.node), health) if router.is_relay else ()
     return build_process_check(confirmed_by=(name,)), health, *tests
 
