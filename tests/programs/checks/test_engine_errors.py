@@ -72,6 +72,7 @@ ABORT = ["terminate called after throwing an instance of 'c10::Error'", "  what(
 NATIVE = "[rank0]:[E101 10:00:00.1 depend.ts:1] "
 TIMEOUT = f"{NATIVE}HCCL watchdog thread terminated with exception: collective operation timeout"
 CHAINED = ("", "The above exception was the direct cause of the following exception:", "", *FRAMES)
+OUTPUT_THREAD = "Exception in thread WorkerAsyncOutputCopy:"
 
 FATAL = {
     "a worker before its engine": ([*step(FIRST, OWN), *engine("RuntimeError: Worker failed"), *DEAD], OWN),
@@ -148,6 +149,17 @@ FATAL = {
     "a failed transfer": ([*TRANSFER, *engine(OWN)], OWN),
     "a printed traceback": (uncaught(FIRST, OWN), ""),
     "a thread": ([f"{FIRST}Exception in thread Thread-1:", *uncaught(FIRST, OWN), *DEAD], ""),
+    "the output thread": ([f"{FIRST}{OUTPUT_THREAD}", *uncaught(FIRST, OWN)], OWN),
+    "the output thread and its process": (
+        [f"{FIRST}{OUTPUT_THREAD}", *uncaught(FIRST, OWN), *DIED, *CANCELLED, *DEAD],
+        OWN,
+    ),
+    "the output thread of a worker that has lost its peer": (
+        [f"{FIRST}{OUTPUT_THREAD}", *uncaught(FIRST, GLOO), *step(SECOND, OWN)],
+        OWN,
+    ),
+    "a thread that a client names": ([f"{API}{OUTPUT_THREAD}", *uncaught(API, OWN)], ""),
+    "a thread that a record quotes": (log(CORE, OUTPUT_THREAD, *FRAMES, OWN), ""),
     "a warning": (log(FIRST, "WorkerProc hit an exception.", *FRAMES, OWN, level="WARNING"), ""),
     "a prompt": (log(CORE, "WorkerProc hit an exception.", OWN, place="dump_input.py:1"), ""),
 }

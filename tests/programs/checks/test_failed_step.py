@@ -18,6 +18,11 @@ def create_lines(at, headline=STEP):
     return [f"(Worker_TP1 pid=71) ERROR 01-20 {at} [multiproc_executor.py:903] {text}" for text in texts]
 
 
+def create_thread_lines(name):
+    texts = (f"Exception in thread {name}:", "Traceback (most recent call last):", '  File "a.py", line 5, in run')
+    return [f"(Worker_TP1 pid=71) {text}" for text in (*texts, EXCEPTION)]
+
+
 def run_at_once(function):
     future = Future()
     future.set_result(function())
@@ -49,6 +54,8 @@ def find(search, stalled_s, now=NOW):
         pytest.param(create_lines("12:00:58"), 2, "", id="no stall"),
         pytest.param(create_lines("20:00:40"), 20, "", id="another time zone"),
         pytest.param(create_lines("12:00:40", "Exception in ASGI application"), 20, "", id="of a request"),
+        pytest.param(create_thread_lines("WorkerAsyncOutputCopy"), 20, EXCEPTION, id="the output thread"),
+        pytest.param(create_thread_lines("KVCacheSendingThread"), 20, "", id="a connector's thread"),
     ],
 )
 def test_only_a_failed_step_without_later_work_counts(log, lines, stalled_s, expected):

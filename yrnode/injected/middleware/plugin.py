@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from yrnode.injected.middleware import (
+    essential_threads,
     failed_transfers,
     grammar,
     handoff_terms,
@@ -32,6 +33,7 @@ def register() -> None:
     _add_method()
     # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
     os.register_at_fork(after_in_child=_add_method)
+    essential_threads.register()
     key_gate.register()
     key_caches.register()
     failed_transfers.register()

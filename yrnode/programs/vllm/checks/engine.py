@@ -104,6 +104,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
 
     def _check_cpu(self, engines: list[ProcessInfo], is_server_busy: bool, now: float) -> CheckResult:
         cpu_ticks = sum(p.cpu_ticks for p in engines)
+        # Any use counts, even the polling of Gloo's threads: a long step on the device uses no more than that.
         if cpu_ticks != self._cpu_ticks or is_server_busy:
             self._cpu_ticks = cpu_ticks
             self._cpu_used_at = now

@@ -105,7 +105,7 @@ def find_lasting_error(output: list[str]) -> str:
 
 
 def find_failed_step(output: list[str], within_s: float) -> str:
-    """Return the exception that has ended a step of a worker within this time."""
+    """Return the exception that has ended a step of a worker within this time, or an essential thread."""
     errors = list_errors(output)
     first = _find_first_error([e for e in _select_recent(errors, within_s) if e.kind is Kind.STEP])
     return _describe(first, errors) if first else ""
@@ -134,9 +134,9 @@ def find_root_cause(output: list[str], process_exit: ProcessExit) -> str:
 
 
 def _select_recent(errors: list[ErrorRecord], within_s: float) -> list[ErrorRecord]:
-    """Return the errors that were logged within this time. The log has the local time."""
+    """Return the errors that were logged within this time, and the permanent ones. The log has the local time."""
     now_s = parse_record_time(time.strftime("%d %H:%M:%S"))
-    return [e for e in errors if e.at_s is not None and 0 <= now_s - e.at_s <= within_s]
+    return [e for e in errors if e.is_permanent or (e.at_s is not None and 0 <= now_s - e.at_s <= within_s)]
 
 
 def _find_first_error(errors: list[ErrorRecord], has_exited: bool = False) -> ErrorRecord | None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
+from yrnode.injected.middleware.essential_threads import ENGINE_THREADS, WORKER_THREAD, is_essential
 from yrnode.model.known_errors import NATIVE_CRASH, PROCESS_DIED, UNEQUAL_WEIGHTS
 from yrnode.process.instance_output import COLOUR
 
@@ -28,11 +29,11 @@ MAX_GAP_LINES = 400
 class Kind(Enum):
     ENGINE = auto()  # has ended an EngineCore
     WORKER = auto()  # has ended a worker, or the process that inspects the model
-    STEP = auto()  # has ended a step of a worker, which stays alive
+    STEP = auto()  # has ended a step of a worker, or an essential thread. The process may stay alive
     CRASH = auto()  # native code has ended a process
     DEATH = auto()  # a process reports that another one has ended
     UNCAUGHT = auto()  # a traceback without a log record
-    LOGGED = auto()  # the process has continued, or only one of its threads has ended
+    LOGGED = auto()  # the process has continued, or has lost a thread that it can do without
     IGNORED = auto()
 
 
@@ -54,6 +55,7 @@ FAILURE_MARKS = (
     *_HEADLINES[Kind.WORKER],
     *_HEADLINES[Kind.STEP],
     *_CRASH_MARKS,
+    *(f"{name}:" for name in (WORKER_THREAD, *ENGINE_THREADS)),
     *("died unexpectedly", "terminate called", "Segfault", "Segmentation fault", "Fatal Python error"),
 )
 """Plain texts, which can be searched in megabytes of output."""
@@ -67,6 +69,7 @@ _LINE = re.compile(
 )
 _EXCEPTION = re.compile(r"(?:\w+\.)*_?(?=\w*[a-z])[A-Z]\w*(?=:|$)")
 _FRAME = re.compile(r' +File "(?:[^"]*/)?([^"/]+)", line (\d+), in (\S+)')
+_ENDED_THREAD = re.compile(r"Exception in thread (.+):")
 _CHAINED = ("The above exception was the direct cause", "During handling of the above exception")
 _DEVICE_ERROR = re.compile(r"(?:NPU|HCCL|OPS) function error|Watchdog caught")
 _CANN_CODE = re.compile(r"^\s*(E[A-Z\d]\d{4})\b|\((E[A-Z\d]\d{4})\):")
@@ -101,6 +104,8 @@ class ErrorRecord:
     is_open: bool = True
     """Whether another exception of the chain may follow."""
     has_frames: bool = False
+    is_permanent: bool = False
+    """Whether it has ended an essential thread, which vLLM never starts again."""
     origin: str = ""
     """The last frame of its traceback, such as "step (runner.py:5)"."""
     is_victim: bool | None = None
@@ -189,6 +194,8 @@ class _Parser:
             error = None if is_other_record or number - error.last_line > MAX_GAP_LINES else error
         if text.startswith(" ") and error:
             self._add_note(number, error, text)
+        elif _has_ended_essential_thread(line):
+            self._begin(number, line, Kind.STEP).is_permanent = True
         elif kind := next((kind for kind, marks in _HEADLINES.items() if any(m in text for m in marks)), None):
             # Workers without a prefix cannot be distinguished.
             if not (error and error.kind is kind and not error.exceptions):
@@ -240,6 +247,12 @@ class _Parser:
         if text.strip() and len(error.notes) < MAX_NOTES:
             error.notes.append(text)
             error.last_line = number
+
+
+def _has_ended_essential_thread(line: LogLine) -> bool:
+    """Whether Python reports that. A log record, or a line of the API server, may quote a client."""
+    match = _ENDED_THREAD.fullmatch(line.text)
+    return match is not None and is_essential(match[1]) and not line.level and "apiserver" not in line.process.lower()
 
 
 def _is_same_record(error: ErrorRecord, line: LogLine) -> bool:
