@@ -358,6 +358,10 @@ def test_the_cause_of_a_failed_engine_is_its_exception(lines: list[str]) -> None
     ("error", "reason"),
     [
         ("ValueError: Free memory on device cuda:0 (2/64 GiB) on startup is less than desired", R.DEVICE_BUSY),
+        (
+            "AssertionError: Error in memory profiling. Initial free memory 31 GiB, current free memory 50 GiB.",
+            R.DEVICE_BUSY,
+        ),
         ("OSError: [Errno 12] Cannot allocate memory", R.INSUFFICIENT_MEMORY),
         ("RuntimeError: can't start new thread", R.TASK_LIMIT),
         ("BlockingIOError: [Errno 11] Resource temporarily unavailable", R.TASK_LIMIT),

@@ -10,6 +10,7 @@ from yrnode.model.known_errors import OTHER_ERROR, PORT_IN_USE, name_error
 
 _HOST_ERRORS = (
     (Reason.DEVICE_BUSY, "too little memory of its device is free", "free memory on device.* less than desired"),
+    (Reason.DEVICE_BUSY, "memory of its device was freed while vLLM measured it", "error in memory profiling"),
     (Reason.PORT_IN_USE, "a port is in use", PORT_IN_USE.pattern.pattern),
     (
         Reason.INSUFFICIENT_MEMORY,
