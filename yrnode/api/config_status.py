@@ -20,6 +20,7 @@ from yrnode.api.config_notices import (
 )
 from yrnode.config.diff import format_config_change
 from yrnode.explain.incidents.commands import choose_apply_command
+from yrnode.explain.status.operation_progress import is_progressing
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import get_number
@@ -142,6 +143,7 @@ def _build_target(
         "good": get_number(state.good) or None,
         "attempt": state.attempt,
         "progress": status.progress.value,
+        "is_progressing": is_progressing(status.name, snapshot),
         "pending": status.is_pending,
         "removed": status.is_removed,
         "changes": [format_config_change(change) for change in status.changes],

@@ -7,6 +7,7 @@ from datetime import datetime
 from yrnode.model.errors import UsageError
 from yrnode.model.units import parse_duration
 from yrnode.util.moments import DAY_S, MAX_MOMENT, is_time_of_day, parse_typed_time
+from yrnode.util.start_wait import DefaultTimeout
 
 MOMENT_HELP = "a time ago (10m, 7d), a time of day (14:03) or a date (2026-03-01, 03-01 14:03:05)"
 
@@ -28,6 +29,12 @@ def add_time_option(parser: argparse.ArgumentParser, name: str, default: str, de
     """Add an option for a time with its unit. Its parsed value is in seconds."""
     text = f"{description} (default: {default})"
     parser.add_argument(name, type=parse_time, default=default, metavar="TIME", help=text)
+
+
+def add_start_timeout(parser: argparse.ArgumentParser, description: str) -> None:
+    """Add `--timeout` for a command that waits for groups to start."""
+    text = f"{description} (default: 1h, or as long as a start makes progress)"
+    parser.add_argument("--timeout", type=parse_time, default=DefaultTimeout(3600), metavar="TIME", help=text)
 
 
 def parse_time(text: str) -> float:

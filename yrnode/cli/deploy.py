@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
-from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.argument_types import add_start_timeout
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.exit_signals import exit_on_signals
@@ -59,7 +59,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="give a cluster from 0.7.0 or earlier the port filter, with a rolling update of the ranks and the cache",
     )
-    add_time_option(parser, "--timeout", "1h", "how long to wait until the cluster serves")
+    add_start_timeout(parser, "how long to wait until the cluster serves")
     add_traffic_options(parser)
     add_host_options(parser)
     add_removal_options(parser)

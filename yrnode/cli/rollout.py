@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, NoReturn
 
-from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.argument_types import add_start_timeout, add_time_option
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.control import add_request_options, describe_unfinished, report_saved, require_confirmation
@@ -35,6 +35,7 @@ from yrnode.model.traffic_check import TrafficCheck
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions import rollout_order
 from yrnode.policy.revisions.traffic_check import INTENDED_CHANGE, TrafficResult
+from yrnode.util.start_wait import StartWait
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
@@ -59,7 +60,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_time_option(
         parser, "--drain", "1m", "how long ranks and routers wait for in-flight requests; 0s restarts immediately"
     )
-    add_time_option(parser, "--timeout", "1h", "how long to wait for each target")
+    add_start_timeout(parser, "how long to wait for each target")
     parser.add_argument(
         "--force", action="store_true", help="continue even if a node or vLLM's parser rejected the revision"
     )
@@ -246,20 +247,22 @@ class Rollout:
 
     def _poll_status(self, subject: str) -> Iterator[StatusJson]:
         """Yield the status until `--timeout`. The daemon and etcd may restart meanwhile."""
-        started_at = answered_at = time.monotonic()
-        while time.monotonic() - started_at < self._args.timeout:
+        answered_at = time.monotonic()
+        wait = StartWait(self._args.timeout)
+        status: StatusJson | None = None
+        while not wait.is_over([status]):
             try:
-                status: StatusJson = self._client.get_json("/status?rollout=1")
+                status = self._client.get_json("/status?rollout=1")
             except DaemonUnreachable:
                 if time.monotonic() - answered_at >= _UNREACHABLE_TIMEOUT_S:
                     raise
             else:
                 answered_at = time.monotonic()
-                if not status["config"]["blocker"]:
+                if status and not status["config"]["blocker"]:
                     yield status
             time.sleep(_POLL_PERIOD_S)
         raise CommandFailed(
-            f"rollout: stopped waiting for {subject} after {format_time_span(self._args.timeout)}; see yrnode status"
+            f"rollout: stopped waiting for {subject} after {format_time_span(wait.limit_s)}; see yrnode status"
         )
 
     def _wait_for_earlier_rollout(self) -> ConfigJson:

@@ -225,6 +225,9 @@ def format_progress(progress: ProgressJson | None) -> str:
     if progress is None:
         return ""
     activity = progress["activity"] + ("" if progress["percent"] is None else f": {progress['percent']} %")
+    if longest_s := progress.get("max_limit_s"):
+        extension = f"past its timeout, but continues while it makes progress, up to {format_time_span(longest_s)}"
+        activity = "; ".join(filter(None, (activity, extension)))
     if progress["typical_s"] is None:
         return activity
     usual = f"a {progress['operation']} usually takes {format_time_span(max(1, progress['typical_s']))}"

@@ -149,7 +149,8 @@ class Group(Model):
     """KV connectors."""
     start_timeout: PositiveDuration = Field(default="30m", validate_default=True)
     """How long the group may take to become ready. If unset, the ranks' `VLLM_ENGINE_READY_TIMEOUT_S` applies when it
-    exceeds the default. If a start times out while making progress, the timeout doubles, up to 8 times this value."""
+    exceeds the default. A start that makes progress continues, up to 8 times this value. One that only computes ends,
+    and gets twice as long next time."""
     standby: bool = False
     """Keep a process with vLLM already imported for the next start of each rank. Each needs up to 1 GB of memory."""
     restart_with: Annotated[Seq[str], Effect.NOW] = ()

@@ -31,6 +31,7 @@ from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.units import format_time_span
+from yrnode.util.start_wait import StartWait
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -228,7 +229,7 @@ class ContainerRollout:
             lease.require_leases(self._select(planned.nodes))
             return list_unplanned_outages(planned, batches, self._read_health(), is_drained=is_drained)
 
-        if outage := _wait(list_outages, DAEMON_TIMEOUT_S):
+        if outage := _wait(list_outages, StartWait(DAEMON_TIMEOUT_S)):
             raise UnplannedOutage(f"stopped before an outage that the plan did not mention: {outage}")
 
     def _wait_until_serving(self, planned: Round, timeout_s: float) -> None:
@@ -247,8 +248,9 @@ class ContainerRollout:
 
         self._report(f"{', '.join(planned.nodes)}: waiting for {', '.join(groups) or 'the components'}")
         _restart_delayed_groups(nodes, groups)
-        if awaited := _wait(lambda: chain(*run_on_all(nodes, list_awaited).values()), timeout_s):
-            raise CommandFailed(f"after {format_time_span(timeout_s)}, {awaited}")
+        wait = StartWait(timeout_s)
+        if awaited := _wait(lambda: chain(*run_on_all(nodes, list_awaited).values()), wait, nodes):
+            raise CommandFailed(f"after {format_time_span(wait.limit_s)}, {awaited}")
 
 
 def _read_if_reachable(node: DeployedNode) -> StatusJson | None:
@@ -275,9 +277,8 @@ def _list_lines(error: CommandFailed) -> Sequence[str]:
     return error.lines if isinstance(error, SeveralFailures) else [str(error)]
 
 
-def _wait(list_awaited: Callable[[], Iterable[str]], timeout_s: float) -> str:
+def _wait(list_awaited: Callable[[], Iterable[str]], wait: StartWait, nodes: Sequence[DeployedNode] = ()) -> str:
     """Poll until `list_awaited` is empty, and return an empty string. After the timeout, return its first item."""
-    deadline = time.monotonic() + timeout_s
-    while (awaited := next(iter(list_awaited()), "")) and time.monotonic() < deadline:
+    while (awaited := next(iter(list_awaited()), "")) and not wait.is_over(node.status for node in nodes):
         time.sleep(POLL_PERIOD_S)
     return awaited

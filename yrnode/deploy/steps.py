@@ -29,6 +29,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
 from yrnode.programs.vllm.spec.api_key import API_KEY_VARIABLE
+from yrnode.util.start_wait import DefaultTimeout, StartWait
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -277,7 +278,8 @@ def roll_out(run: DeployRun) -> None:
     if run.confirm:
         node.run_yrnode(*command, "--dry-run", *options, on_line=hosts.report)
         run.confirm("Roll out?")
-    run_checked_rollout(run, node, (*command, "--yes", f"--timeout={run.timeout_s:.0f}s", *options))
+    timeout = () if isinstance(run.timeout_s, DefaultTimeout) else (f"--timeout={run.timeout_s:.0f}s",)
+    run_checked_rollout(run, node, (*command, "--yes", *timeout, *options))
     status = node.read_status()
     for target in status["config"]["targets"] if status else ():
         if target["pending"] and target["returned"]:
@@ -350,8 +352,8 @@ def wait_until_serving(run: DeployRun) -> None:
 
     Raises CommandFailed after the timeout, or as soon as an operator has to act.
     """
-    hosts, timeout_s = run.hosts, run.timeout_s
-    deadline = time.monotonic() + timeout_s
+    hosts = run.hosts
+    wait = StartWait(run.timeout_s)
     shown: set[tuple[str, str]] = set()
     while True:
         statuses = run_on_all(hosts.nodes, DeployedNode.wait_for_daemon)
@@ -369,10 +371,10 @@ def wait_until_serving(run: DeployRun) -> None:
             return
         if reason := find_need_for_action(first):
             raise CommandFailed(f"{reason}; see yrnode status")
-        if time.monotonic() > deadline:
+        if wait.is_over(statuses.values()):
             troubles = troubles or {hosts.nodes[0].name: first["service"]["headline"]}
             raise HostsFailed(
-                (name, f"after {format_time_span(timeout_s)}: {text}") for name, text in troubles.items()
+                (name, f"after {format_time_span(wait.limit_s)}: {text}") for name, text in troubles.items()
             )
         time.sleep(SERVING_POLL_PERIOD_S)
 

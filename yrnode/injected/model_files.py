@@ -58,7 +58,7 @@ def hash_model(path: Path) -> str:
 
 def hash_weights(path: Path) -> tuple[str, str]:
     """Return two digests of a model's weight files: one of their names and sizes, and one of their content."""
-    files = {name: file for name, file in list_model_files(path).items() if _is_weights(file)}
+    files = {name: file for name, file in list_model_files(path).items() if is_weights(file)}
     sizes = sorted((name, file.stat().st_size) for name, file in files.items())
     return hashlib.sha256(json.dumps(sizes).encode()).hexdigest(), _hash_files(files)
 
@@ -68,7 +68,7 @@ def hash_tensors(path: Path) -> tuple[str, str] | None:
 
     None unless all weights are in safetensors files.
     """
-    files = [file for file in list_model_files(path).values() if _is_weights(file)]
+    files = [file for file in list_model_files(path).values() if is_weights(file)]
     if not files or any(file.suffix != ".safetensors" for file in files):
         return None
     try:
@@ -127,14 +127,14 @@ def list_model_files(path: Path) -> dict[str, Path]:
     """
     if path.is_file():
         return {"": path}
-    names = [each.name for each in path.glob("*") if _is_weights(each) or _CONFIG_FILE.fullmatch(each.name)]
+    names = [each.name for each in path.glob("*") if is_weights(each) or _CONFIG_FILE.fullmatch(each.name)]
     names += [str(each.relative_to(path)) for each in path.glob(_OPTIONAL_WEIGHTS)]
     for index in path.glob(_INDEX_FILES):
         names += [index.name, *_list_indexed_files(index)]
     return {name: path / name for name in names if (path / name).is_file()}
 
 
-def _is_weights(path: Path) -> bool:
+def is_weights(path: Path) -> bool:
     return bool(_WEIGHT_FILE.fullmatch(path.name))
 
 
@@ -149,7 +149,7 @@ def _hash_file(path: Path) -> str:
     digest = hashlib.sha256()
     try:
         with path.open("rb") as file:
-            for part in _read_samples(file) if _is_weights(path) else [file.read()]:
+            for part in _read_samples(file) if is_weights(path) else [file.read()]:
                 digest.update(part)
     except PermissionError:
         # vLLM cannot have read it either.

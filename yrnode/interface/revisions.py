@@ -45,6 +45,7 @@ class TargetJson(TypedDict):
     good: Annotated[int | None, Doc("the last good revision, which a failed rollout rolls back to")]
     attempt: Annotated[int, Doc("the number of the target's last rollout")]
     progress: Annotated[str, Doc("the progress of the target's rollout", RolloutProgress)]
+    is_progressing: Annotated[bool, Doc("the group is starting, and has lately read weights or advanced a bar")]
     pending: Annotated[bool, Doc("the target needs a rollout to match the current revision")]
     removed: Annotated[bool, Doc("the current revision no longer has the target, or no longer on this node")]
     changes: Annotated[list[ChangeJson], Doc("the changes that a rollout would make")]

@@ -107,6 +107,12 @@ class ProgressJson(TypedDict):
     typical_s: Annotated[float | None, Doc("the typical startup time")]
     activity: Annotated[str, Doc("the current activity of a starting rank")]
     percent: Annotated[int | None, Doc("the progress of `activity`, in percent")]
+    limit_s: Annotated[
+        float | None, Doc("the `elapsed_s` at which a component's start times out, unless it makes further progress")
+    ]
+    max_limit_s: Annotated[
+        float | None, Doc("how far progress can extend `limit_s`; null until the start is past its first limit")
+    ]
     is_slow: Annotated[bool, Doc("the operation is taking much longer than usual")]
 
 

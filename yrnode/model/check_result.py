@@ -41,6 +41,7 @@ class Measurements(TypedDict, total=False):
     answered: float  # flag of a check of a URL: it fails although the server has answered
     disconnected: float  # flag of a check of a URL: the connection was refused, or ended without a valid answer
     resting_s: float  # `process`, `processes`: for how long a start has not loaded or computed, in steps of 5 s
+    has_progressed: float  # flag of `processes`: since the last probe, a start has read weights or advanced a bar
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
     invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer

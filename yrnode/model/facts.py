@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import FrozenInstanceError, dataclass, field
 from enum import Enum
@@ -42,6 +43,14 @@ class Failure:
 
 
 @dataclass(frozen=True)
+class LastProgress:
+    """When a start last made progress, in monotonic seconds, and for how long it may then go without any."""
+
+    at: float
+    patience_s: float
+
+
+@dataclass(frozen=True)
 class ComponentView:
     """One component of this node: what should happen to it, and its present instance. Times are monotonic seconds."""
 
@@ -63,7 +72,8 @@ class ComponentView:
     started_ticks: int = 0
     """Clock ticks since boot."""
     deadline: float | None = None
-    """When the start timeout or the backoff ends."""
+    """When the backoff ends, or the start timeout unless progress extends it."""
+    last_progress: LastProgress | None = None
     exit_cause: Cause | None = None
     """Why its process exited or could not be launched."""
     exited_at: float | None = None
@@ -186,6 +196,8 @@ class GroupView:
     """When a recovery inside the engines last began or ended."""
     starting_since: Mapping[str, float] = field(default_factory=dict)
     """By node: since when its published phase has been `clean` or `starting`."""
+    progress_until: float = -math.inf
+    """Until when the start counts as progressing on another node. Infinite while one reports that."""
 
     @property
     def remaining_nodes(self) -> tuple[str, ...]:

@@ -136,7 +136,8 @@ class PhaseReport:
     there, while the record needs reports. `awaits_probes`, `fails_probes`: of the checks `answers` and `handoff`,
     until the revision is the good one; a withheld restart also counts as failing.
     `is_stuck`: see `policy/ranks/stuck_starts.py`.
-    `is_working`: a starting member computes. `history`: until the node is ready, to explain a failed start.
+    `is_working`: a starting member computes. `is_progressing`: a member has lately made progress in its start.
+    `history`: until the node is ready, to explain a failed start.
     `holds_up_group`: the ranks of the other nodes wait for a long load or save on this one, which advances.
     `lacks_first_probes`: a rank has not passed `answers` yet. `passed_despite`: the groups since whose collapse its
     ranks have passed that check. Both are for `policy/ranks/collapses.py`."""
@@ -157,6 +158,7 @@ class PhaseReport:
     passed_despite: tuple[Name, ...] = ()
     uses_coordinator: bool = False
     """The datasystem of this node's worker needs a coordinator."""
+    is_progressing: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

@@ -152,6 +152,8 @@ class NodeState(NodeView):
         deadline = view.deadline
         if waiting and deadline is not None:
             deadline = now + start_limit.get_limit(view, self.groups)
+        if view.state is ComponentState.STARTING and "has_progressed" in result.measurements:
+            view = replace(view, last_progress=start_limit.add_progress(view, now))
         self._set(replace(view, checks={**view.checks, check: history}, deadline=deadline))
         return transitions.get_decision_inputs(history) != transitions.get_decision_inputs(previous)
 
@@ -186,17 +188,14 @@ class NodeState(NodeView):
             checks = {
                 name: replace(transitions.reset_history(h), last_result=result) for name, h in view.checks.items()
             }
-            deadline = view.deadline
-            if deadline is not None and view.state is ComponentState.STARTING:
-                deadline += stalled_s
-            self._set(replace(view, checks=checks, deadline=deadline))
+            self._set(transitions.postpone_start(replace(view, checks=checks), stalled_s))
 
     def record_mount_outage(self, outage: MountOutage) -> None:
         """Record the outage of a mount. When it has ended, start deadlines are extended by its duration."""
         self.mount_outages = {**self.mount_outages, outage.key: outage}
         for view in (self.components[name] for name in outage.components if name in self.components):
-            if outage.ended_at is not None and view.deadline is not None and view.state is ComponentState.STARTING:
-                self._set(replace(view, deadline=view.deadline + outage.ended_at - outage.since))
+            if outage.ended_at is not None:
+                self._set(transitions.postpone_start(view, outage.ended_at - outage.since))
 
     # components and groups: operators' requests, and drills
 
@@ -284,8 +283,12 @@ class NodeState(NodeView):
                 continue
             since = phase.get_ready_since(group, cluster, now)
             starting_since = phase.get_starting_since(group, cluster, now)
-            if since != group.ready_since or starting_since != group.starting_since:
-                self._set_group(replace(group, ready_since=since, starting_since=starting_since))
+            layout = self.group_layouts.get(group.name)
+            timeout_s = layout.start_timeout_s if layout else 0.0
+            until = start_limit.follow_remote_progress(group, cluster, self.node_name, timeout_s, now)
+            if (since, starting_since, until) != (group.ready_since, group.starting_since, group.progress_until):
+                changed = replace(group, ready_since=since, starting_since=starting_since, progress_until=until)
+                self._set_group(changed)
 
     def update_absent_nodes(self, now: float, unbroken_since: float | None) -> None:
         """Update which nodes are not registered in etcd. `unbroken_since`: since when the watch of etcd has missed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -11,7 +12,7 @@ from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState
 from yrnode.model.facts import ComponentView, Failure, GroupView
 from yrnode.model.group import GroupRecord, GroupState
-from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentOperation, get_next_state
+from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentOperation, ComponentState, get_next_state
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.components.phase import get_ready_since
 
@@ -30,6 +31,14 @@ def get_decision_inputs(history: CheckHistory) -> tuple[object, ...]:
     return result.status, result.measurements, history.consecutive_failures, history.failing, history.passed
 
 
+def postpone_start(view: ComponentView, lost_s: float) -> ComponentView:
+    """Return the view without this time counted against its start, because nothing could be observed in it."""
+    if view.state is not ComponentState.STARTING or view.deadline is None:
+        return view
+    last = view.last_progress
+    return replace(view, deadline=view.deadline + lost_s, last_progress=last and replace(last, at=last.at + lost_s))
+
+
 def apply_operation(before: ComponentView, action: ComponentAction, now: float) -> ComponentView:
     """Return the view at the beginning of the action's operation."""
     cause = action.cause
@@ -45,6 +54,7 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
             view = replace(view, restart_request=None, fault_injected=False, ready_at=None, start_duration_s=None)
             restart_count = view.restart_count + bool(view.generation)
             view = replace(view, features={}, breaker=None, missing_protections=None, lacks_key_caches=False)
+            view = replace(view, last_progress=None)
             return replace(view, restart_count=restart_count, checks=create_check_histories(view.spec))
         case ComponentOperation.MARK_READY:
             return replace(view, ready_at=now, start_duration_s=now - before.since)
@@ -91,6 +101,7 @@ def apply_record(group: GroupView, record: GroupRecord, cluster: ClusterState, n
         is_typical = is_start and record.incident is not None and record.incident.culprits[0].component
         stop_s = now - group.record_read_at if is_typical else None
         changed = replace(changed, record_read_at=now, ready_since=None, stop_duration_s=stop_s)
+        changed = replace(changed, progress_until=-math.inf)
     elif (record.recovery.count, record.recovery.is_active) != (old.recovery.count, old.recovery.is_active):
         ready_since = get_ready_since(replace(changed, ready_since=None), cluster, now)
         changed = replace(changed, recovery_changed_at=now, ready_since=ready_since)

@@ -77,7 +77,8 @@ class OutputReader:
                 output = file.read(size - begin)
         except OSError:
             return ""
-        output = output[: output.rfind(b"\n") + 1]
+        # A progress bar separates its states with carriage returns.
+        output = output[: max(output.rfind(b"\n"), output.rfind(b"\r")) + 1]
         self._offset = begin + len(output)
         _, header, lines = output.rpartition(self._marker)
         return (lines.partition(b"\n")[2] if header else lines).decode("utf-8", "replace")

@@ -79,8 +79,9 @@ function drawProgress(progress) {
   const typical = progress.typical_s === null ? null : t("typically") + " " + formatDuration(progress.typical_s);
   const elapsed = t(progress.operation === "clean" ? "cleaning" : progress.operation) + colon() + formatDuration(progress.elapsed_s);
   const activity = t(progress.activity) + (progress.percent === null ? "" : colon() + progress.percent + " %");
+  const limit = progress.max_limit_s ? t("with progress, at most") + " " + formatDuration(progress.max_limit_s) : null;
   return h("p", {class: "why num", "data-key": "progress"},
-    [elapsed, typical, activity].filter(Boolean).join(" · "),
+    [elapsed, typical, activity, limit].filter(Boolean).join(" · "),
     progress.is_slow ? [" ", drawState("starting-slowly", t("slow"))] : null);
 }
 

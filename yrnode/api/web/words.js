@@ -106,6 +106,7 @@ const ZH = {
   "{0} more": "另有 {0} 项", "{0} nodes": "{0} 个节点", "names": "节点列表", "loading": "加载中",
   "checks": "检查", "not run yet": "尚未运行", "generation": "代数", "restarts": "重启次数",
   "waits for": "正在等待", "last failure": "上次失败", "stop": "停止",
+  "with progress, at most": "持续有进展时最长",
   "typically": "通常", "slow": "缓慢", "local": "本地", "external": "外部", "effective": "总计",
   "in the last minute": "最近 1 分钟", "this node": "本节点", "latest events of this node": "本节点最近的事件",
 };

@@ -41,6 +41,7 @@ from yrnode.model.units import format_time_span
 from yrnode.process.lock import LOCK_FILE
 from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.util.shipped import find_shipped
+from yrnode.util.start_wait import StartWait
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -289,9 +290,9 @@ class DeployedNode:
     def wait_for_status(
         self, condition: Callable[[StatusJson], object], timeout_s: float, explain: Callable[[], str]
     ) -> StatusJson:
-        deadline = time.monotonic() + timeout_s
+        wait = StartWait(timeout_s)
         while not ((status := self.read_status()) and condition(status)):
-            if time.monotonic() > deadline:
+            if wait.is_over([status]):
                 raise CommandFailed(explain() if status else self._describe_silence())
             time.sleep(POLL_PERIOD_S)
         return status

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from yrnode.explain.status import readiness
 from yrnode.model.facts import ComponentView, Facts, GroupView
@@ -13,7 +13,9 @@ from yrnode.model.group import GroupKind, GroupState, Phase
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.components import phase
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.components import phase, start_limit
+from yrnode.policy.published_health import REPEATED_FAILURES
 
 SAVED_START_COUNT = 5
 """The typical time is the median of this many starts."""
@@ -34,7 +36,8 @@ class OperationProgress:
     """How far a start, a stop or a cleanup has come.
 
     `operation`: start, stop or clean. `typical_s` is only known for starts. `activity`: what a starting rank does.
-    `percent`: how much of that is done.
+    `percent`: how much of that is done. `limit_s`: the elapsed time at which a component's start times out, unless it
+    makes further progress. `max_limit_s`: how far progress can extend that, once the start is past its first limit.
     """
 
     operation: str
@@ -42,6 +45,8 @@ class OperationProgress:
     typical_s: float | None = None
     activity: str = ""
     percent: int | None = None
+    limit_s: float | None = None
+    max_limit_s: float | None = None
 
     @property
     def is_slow(self) -> bool:
@@ -59,18 +64,38 @@ def get_component_progress(component: ComponentView, snapshot: Snapshot) -> Oper
     """Return None if no operation is in progress, for example if the component is clean and waits for its start."""
     elapsed_s = max(0.0, snapshot.now - component.since)
     match component.state:
-        case ComponentState.STARTING:
-            typical_s = snapshot.start_times.components.get(component.name)
+        case ComponentState.STARTING if not component.exit_unobserved:
+            progress = OperationProgress("start", elapsed_s, snapshot.start_times.components.get(component.name))
             starts = snapshot.start_times.ranks.get(component.name)
-            if not starts or starts[-1].instance != component.instance:
-                return OperationProgress("start", elapsed_s, typical_s)
-            position = starts[-1].position
-            return OperationProgress("start", elapsed_s, typical_s, ACTIVITIES[position.phase], position.percent)
+            if starts and starts[-1].instance == component.instance:
+                position = starts[-1].position
+                progress = replace(progress, activity=ACTIVITIES[position.phase], percent=position.percent)
+            return _add_limits(progress, component, snapshot)
         case ComponentState.STOPPING:
             return OperationProgress("stop", elapsed_s)
         case ComponentState.CLEANING if not component.cleanup_done:
             return OperationProgress("clean", elapsed_s)
     return None
+
+
+def _add_limits(progress: OperationProgress, component: ComponentView, facts: Facts) -> OperationProgress:
+    if component.deadline is None or facts.settings.only_exits:
+        return progress
+    first_s = component.deadline - component.since
+    extension_s = start_limit.get_extension_s(component, facts)
+    progress = replace(progress, limit_s=round(first_s + extension_s, 1))
+    if not extension_s or facts.now < component.deadline:
+        return progress
+    return replace(progress, max_limit_s=round(first_s + start_limit.get_max_extension_s(component, facts), 1))
+
+
+def is_progressing(group: str, facts: Facts) -> bool:
+    """Whether a node reports progress in the group's start. A group that keeps failing makes none."""
+    record = get_group_record(group, facts)
+    if record is None or record.failures >= REPEATED_FAILURES:
+        return False
+    reports = facts.cluster.phase_reports(group).values()
+    return any(report.is_progressing and report.generation == record.generation for report in reports)
 
 
 def get_group_progress(group: GroupView, snapshot: Snapshot) -> OperationProgress | None:

@@ -60,11 +60,16 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
 
 
 def _set_start_deadlines(node_state: NodeState) -> None:
-    """Give each adopted start its whole time again, which depends on the record of its group."""
+    """Give each adopted start its whole time again, which depends on the record of its group.
+
+    It counts as progressing, because the ranks of other nodes may be past their own limit and wait for its load.
+    """
+    now = time.monotonic()
     for view in node_state.components.values():
         if view.state is ComponentState.STARTING:
-            deadline = time.monotonic() + start_limit.get_limit(view, node_state.groups)
-            node_state.adopt_component(replace(view, deadline=deadline))
+            deadline = now + start_limit.get_limit(view, node_state.groups)
+            progress = None if view.exit_unobserved else start_limit.add_progress(view, now)
+            node_state.adopt_component(replace(view, deadline=deadline, last_progress=progress))
 
 
 def _detect_killed_node(node_state: NodeState, runners: Runners, events: EventLog) -> None:

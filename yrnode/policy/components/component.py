@@ -217,7 +217,7 @@ def _find_malfunction(component: ComponentView, facts: Facts) -> Cause | None:
         # Checks that pass at the last moment count.
         if _is_start_complete(component):
             return None
-        if component.deadline is not None and facts.now >= component.deadline:
+        if start_limit.is_overdue(component, facts):
             return start_limit.explain_timeout(component, facts)
         return delivery.find_start_failure(component, facts) if component.tier is Tier.ENGINE else None
     cause = find_health_problem(component, facts) or escalation_steps.find_component_restart(component, facts)

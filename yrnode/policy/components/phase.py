@@ -26,6 +26,10 @@ def build_report(group: GroupView, facts: Facts) -> PhaseReport:
         report = replace(report, uses_coordinator=True)
     if phase is not Phase.READY:
         report = replace(report, history=facts.start_histories.get(group.name))
+    # A rank may be ready before the others have completed what follows its load.
+    is_starting = phase is Phase.STARTING or (phase is Phase.READY and group.ready_since is None)
+    if is_starting and facts.now < start_limit.get_local_progress_end(group, facts):
+        report = replace(report, is_progressing=True)
     if phase is Phase.STARTING:
         is_working = group.kind is GroupKind.SERVING and any(map(start_limit.is_working, facts.list_members(group)))
         return replace(report, is_stuck=is_stuck_here(group, facts), is_working=is_working)

@@ -85,12 +85,13 @@ def _find_late_node(group: GroupView, facts: Facts) -> Cause | None:
     writable_since = max(facts.etcd_status_since, facts.writes_accepted_since)
     if facts.now < writable_since + START_TIMEOUT_MARGIN_S:
         return None
+    is_progressing = facts.now < start_limit.get_progress_end(group, facts) + START_TIMEOUT_MARGIN_S
     for node, report in facts.cluster.phase_reports(group.name).items():
         is_current = report.generation == group.record.generation and node in group.record.nodes
         # A new daemon may adopt ranks as starting that have served for a long time.
         began_at = group.starting_since.get(node, group.record_read_at)
         # A node with working members applies their limit itself, which its scripts of `env_from` may have raised.
-        allowed_s = start_limit.MAX_FACTOR * timeout_s if report.is_working else timeout_s
+        allowed_s = start_limit.MAX_FACTOR * timeout_s if report.is_working or is_progressing else timeout_s
         if is_current and facts.now >= began_at + allowed_s and report.phase in BEFORE_READY:
             message = f"did not become ready within {allowed_s:g} s"
             return Cause(Reason.START_TIMEOUT, message, report.detail or f"phase {report.phase.value}", node=node)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from concurrent.futures import Future
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.model.cause import MAX_DETAIL_LENGTH
@@ -21,6 +23,7 @@ from yrnode.process.process_tree import ProcessTree
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.work_meter import add_rest
 from yrnode.programs.vllm.checks.rank_check import RankCheck
+from yrnode.programs.vllm.checks.start_progress import StartProgress
 from yrnode.programs.vllm.checks.start_work import StartWork
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_failure_output
 from yrnode.programs.vllm.spec.plugins import TITLE
@@ -32,6 +35,8 @@ ROLE_LENGTH = len("VLLM::Eng")
 class EngineProcessesCheck(RankCheck):
     params: ProcessesParams
     _reading_log: asyncio.Task[str] | None = None
+    _progress: StartProgress | None = None
+    _reading_progress: Future[bool] | None = None
     _is_complete = False
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
@@ -46,7 +51,21 @@ class EngineProcessesCheck(RankCheck):
             return await self._compare_processes(subject)
         tree = await asyncio.to_thread(self._tree.read_processes, subject.pid)
         self._discover(subject, {process.pid: process for process in tree if process.session_id == subject.pid})
-        return add_rest(await self._compare_processes(subject), self._measure_rest_s(subject, tree))
+        result = add_rest(await self._compare_processes(subject), self._measure_rest_s(subject, tree))
+        if self._detect_progress(subject, tree):
+            return replace(result, measurements={**result.measurements, "has_progressed": 1})
+        return result
+
+    def _detect_progress(self, subject: CheckSubject, tree: list[ProcessInfo]) -> bool:
+        """Return the result of the last reading, and begin the next one. A slow mount must not delay the probe."""
+        reading = self._reading_progress
+        if reading is not None and not reading.done():
+            return False
+        if self._progress is None:
+            model = Path(self.params.get("model", ""))
+            self._progress = StartProgress(Path(self.params["log_file"]), subject.instance, model)
+        self._reading_progress = self.lane.submit(self._progress.detect_advance, tree, set(self._expected))
+        return reading is not None and reading.result()
 
     def _measure_rest_s(self, subject: CheckSubject, tree: list[ProcessInfo]) -> float:
         """Return for how long the engine processes have done no work.
