@@ -18,13 +18,14 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.waiting import repeat_for
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
-from yrnode.model.facts import ComponentView, Failure
+from yrnode.model.facts import ComponentView, Connection, Failure, LastProgress, NodeAbsence
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockSample
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
+from yrnode.policy.ranks import engine_recovery
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
 from yrnode.util.loop_monitor import LATE_S
@@ -190,3 +191,17 @@ def test_a_stalled_daemon_reports_it_and_restarts_only_what_has_exited_meanwhile
     assert {**node.pids(), "worker": 0} == {**before, "worker": 0}
     assert [(e["target"], e["reason"]) for e in node.find_events("stopping")] == [("worker", "killed")]
     assert len(clock_events(node)) == 1
+
+
+def test_a_stall_counts_against_no_other_process() -> None:
+    rank = view(RANKS[0], ComponentState.STARTING, deadline=90.0, last_progress=LastProgress(99.0, 30.0))
+    clock = SetClocks(snapshot(rank, group=serve(record(), starting_since={"n1": 95.0})))
+    state = clock.state
+    state.absent_nodes = {"n1": NodeAbsence(97.0, frozenset(), Connection.NO_ANSWER, 98.0, 100.0)}
+    clock.advance(70.0)
+    state.record_probe("n1", Connection.NO_ANSWER, frozenset(), 171.0)
+    assert state.absent_nodes["n1"].silent_s == 3.0
+    assert state.components[RANKS[0]].last_progress == LastProgress(169.0, 30.0)
+    assert state.groups["serve"].starting_since == {"n1": 165.0}
+    recovery_ends_at = engine_recovery.get_deadline(state.groups["serve"], state.create_snapshot(171.0))
+    assert recovery_ends_at == 170.0 + state.settings.recovery_timeout_s

@@ -191,7 +191,7 @@ async def test_an_error_after_the_launcher_fails_the_start(component, function):
         "yrnode.process.exit_watcher:ExitWatcher._reap",
         RUNNER + "create_exit_cause",
         HOOKS + "read_failure_output",
-        RUNNER + "explain_exit",
+        "yrnode.node.runner.cause_search:explain_exit",
         HOOKS + "works_in_lockstep",
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -376,3 +377,21 @@ RANK, PEER = RANKS
 def test_start_and_end(changed: ComponentView, starts: bool, ends: bool) -> None:
     s = snapshot(*(replace(v, spec=replace(v.spec, standby=True)) for v in (view(RANK), changed)))
     assert (may_start_standby(RANK, s), bool(find_end_reason(RANK, s))) == (starts, ends)
+
+
+@pytest.mark.parametrize(
+    ("state", "deadline", "expected"),
+    [
+        (ComponentState.STARTING, 101.0, None),
+        (ComponentState.STARTING, 100.0, ComponentOperation.STOP),
+        (ComponentState.READY, None, ComponentOperation.START_SUCCESSOR),
+    ],
+)
+def test_a_requested_restart_lets_a_relay_complete_its_start(
+    state: ComponentState, deadline: float | None, expected: ComponentOperation | None
+) -> None:
+    request = Cause(Reason.OPERATOR, "restart")
+    relay = view("router", state, deadline=deadline, restart_request=request, lends_port=deadline is None)
+    relay = replace(relay, spec=replace(relay.spec, instances_dir=Path("/run/router")))
+    action = component.decide_action(relay, snapshot(relay))
+    assert (action and action.operation) == expected

@@ -21,7 +21,7 @@ from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.facts import StartTimes
 from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase
-from yrnode.model.incident import Incident, NodeTime
+from yrnode.model.incident import FaultReport, Incident, LateFault, NodeTime
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings, RevisionView
@@ -91,6 +91,10 @@ WRITING = {
         view(RANKS[0], ComponentState.STARTING),
         group=serve(record(cause=Cause(Reason.OPERATOR, "restart"), began_at=NodeTime())),
         start_times=StartTimes(groups={"serve": 3.0}),
+    ),
+    G.CORRECT_INCIDENT: snapshot(
+        group=serve(record(incident=Incident("serve/1", NodeTime(), (DEATH,)))),
+        late_faults={RANKS[0]: LateFault(FaultReport(replace(DEATH, detail="late"), NodeTime()), "serve/1")},
     ),
     G.CLOSE_INCIDENT: snapshot(
         group=serve(record(incident=Incident("serve/1", NodeTime(), (DEATH,))), ready_since=0.0)

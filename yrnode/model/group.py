@@ -177,5 +177,6 @@ class GroupOperation(str, Enum):
     RECORD_COLLAPSE = "record-collapse"  # record that the model has collapsed, or that its collapse is over
     MARK_GOOD = "mark-good"  # record that the running revision has served, or is the one to roll back to
     OPEN_INCIDENT = "open-incident"  # add an incident to the record of a planned restart that takes too long
+    CORRECT_INCIDENT = "correct-incident"  # add a cause that was found after the incident had become final
     CLOSE_INCIDENT = "close-incident"  # remove the incident from the record
     PUBLISH_PHASE = "publish-phase"

@@ -28,6 +28,14 @@ class FaultReport:
     uncertainty_s: Delay = 0.0
 
 
+@dataclass(frozen=True)
+class LateFault:
+    """A fault whose cause was found after its stop had begun. `incident`: the name of its group's, if it has one."""
+
+    report: FaultReport
+    incident: Name = ""
+
+
 class Certainty(OpenEnum):
     CERTAIN = "certain"
     PROBABLE = "probable"  # a node that is still absent

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, FactView, WriteRejection
-from yrnode.model.incident import Incident, IncidentSummary
+from yrnode.model.incident import Incident, IncidentSummary, LateFault
 from yrnode.model.npu import NpuSample
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
@@ -52,6 +52,9 @@ class NodeView(FactView):
     # ClusterSync, and NodeProber
     routers_lost_at: float | None = None
     """Without etcd: since when no router has answered, although another node does."""
+    # NodeState.correct_fault
+    late_faults: Mapping[str, LateFault] = field(default_factory=dict)
+    """The latest of each component."""
     # `report_problems`
     problems: Mapping[str, Mapping[str, NodeProblem]] = field(default_factory=dict)
     """The problems by source and subject."""

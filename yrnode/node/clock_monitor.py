@@ -69,6 +69,7 @@ class ClockMonitor:
             return now.monotonic >= self._rechecked_at
         self._emit_event(f"{reason}; check results discarded")
         self._node_state.discard_check_results(unknown(f"{reason}; not checked since"), elapsed_s)
+        self._node_state.resumed_at = now.monotonic
         self._rechecked_at = now.monotonic + RECHECK_PERIOD_S
         return False
 

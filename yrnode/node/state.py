@@ -17,8 +17,8 @@ from yrnode.model.check_result import CheckResult
 from yrnode.model.cluster import ClusterState, OperatorRequest
 from yrnode.model.facts import ComponentView, Connection, GroupView, MountOutage, NodeAbsence
 from yrnode.model.feature import Feature, FeatureEvidence
-from yrnode.model.group import GroupKind, GroupRecord
-from yrnode.model.incident import FaultReport
+from yrnode.model.group import GroupKind, GroupRecord, GroupState
+from yrnode.model.incident import FaultReport, LateFault
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.named_key import NamedKeys
@@ -88,15 +88,46 @@ class NodeState(NodeView):
 
     def record_exit(self, name: str, cause: Cause, at: float) -> None:
         """Record that the instance has exited, or could not be launched. `at`: monotonic seconds."""
+        self._set(replace(self.components[name], exit_cause=self.prepare_exit_cause(cause), exited_at=at))
+
+    def prepare_exit_cause(self, cause: Cause) -> Cause:
+        """Return the cause without secrets, and with a detail of limited length."""
         if len(cause.detail) > MAX_DETAIL_LENGTH:
             cause = replace(cause, detail=shorten_text(self.redact(cause.detail), MAX_DETAIL_LENGTH))
-        self._set(replace(self.components[name], exit_cause=self.redact_cause(cause), exited_at=at))
+        return self.redact_cause(cause)
+
+    def correct_exit(self, stopped: ComponentView, cause: Cause) -> None:
+        """Replace the provisional cause of an exit where it is still kept. `stopped`: the view during its stop."""
+        view = self.components[stopped.name]
+        if view.exited_at == stopped.exited_at:
+            stop_cause = cause if view.stop_cause == stopped.exit_cause else view.stop_cause
+            view = replace(view, exit_cause=cause, stop_cause=stop_cause)
+        if (failure := view.last_failure) and failure == stopped.last_failure and failure.cause == stopped.exit_cause:
+            view = replace(view, last_failure=replace(failure, cause=cause))
+        self._set(view)
 
     def record_fault(self, name: str, fault: FaultReport | None, replaced: FaultReport | None = None) -> None:
         """Report the fault of a component that is being stopped."""
         view = self._set(replace(self.components[name], last_fault=fault))
         if fault is not None and view.spec.group is not None:
             self._set_group(fault_reports.replace_report(self.groups[view.spec.group], replaced, fault))
+
+    def correct_fault(self, stopped: ComponentView, fault: FaultReport | None) -> None:
+        """Replace the report of an instance, which may have ended long ago. `stopped`: its view during its stop."""
+        if fault is None or fault == stopped.last_fault:
+            return
+        view = self.components[stopped.name]
+        group = self.groups.get(view.spec.group or "")
+        is_stopping = view.state is ComponentState.STOPPING and view.instance == stopped.instance
+        has_started = group and group.record.state is GroupState.RUNNING and group.must_stop(stopped)
+        if view.generation == stopped.generation and not has_started:
+            self.record_fault(view.name, fault, stopped.last_fault)
+        elif view.last_fault == stopped.last_fault:
+            self._set(replace(view, last_fault=fault))
+        if group is None or not is_stopping:
+            incident = f"{group.name}/{stopped.generation + 1}" if group else ""
+            self.late_faults = {**self.late_faults, view.name: LateFault(fault, incident)}
+        self.wake.set()
 
     def record_cleanup(self, name: str, blocker: Cause | None) -> None:
         """Record the end of the clean-up before a start. `blocker`: why the component cannot start."""
@@ -183,7 +214,12 @@ class NodeState(NodeView):
         self._set(replace(view, checks=checks))
 
     def discard_check_results(self, result: CheckResult, stalled_s: float) -> None:
-        """Replace all results by `result`, and extend start deadlines by the time in which nothing was checked."""
+        """Replace all results by `result`, and take the time in which nothing was observed out of all waits."""
+        self.absent_nodes = {
+            node: transitions.postpone_absence(absence, stalled_s) for node, absence in self.absent_nodes.items()
+        }
+        for group in self.groups.values():
+            self._set_group(transitions.postpone_group(group, stalled_s))
         for view in self.components.values():
             checks = {
                 name: replace(transitions.reset_history(h), last_result=result) for name, h in view.checks.items()

@@ -10,7 +10,7 @@ from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState
-from yrnode.model.facts import ComponentView, Failure, GroupView
+from yrnode.model.facts import ComponentView, Failure, GroupView, NodeAbsence
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentOperation, ComponentState, get_next_state
 from yrnode.model.spec import ComponentSpec
@@ -37,6 +37,18 @@ def postpone_start(view: ComponentView, lost_s: float) -> ComponentView:
         return view
     last = view.last_progress
     return replace(view, deadline=view.deadline + lost_s, last_progress=last and replace(last, at=last.at + lost_s))
+
+
+def postpone_group(group: GroupView, lost_s: float) -> GroupView:
+    """Return the view without this time counted against the starts on other nodes."""
+    starting_since = {node: since + lost_s for node, since in group.starting_since.items()}
+    return replace(group, starting_since=starting_since, progress_until=group.progress_until + lost_s)
+
+
+def postpone_absence(absence: NodeAbsence, lost_s: float) -> NodeAbsence:
+    """Return the absence without this time counted as the node's silence."""
+    absence = replace(absence, since=absence.since + lost_s, probed_at=absence.probed_at + lost_s)
+    return replace(absence, unchanged_since=absence.unchanged_since + lost_s)
 
 
 def apply_operation(before: ComponentView, action: ComponentAction, now: float) -> ComponentView:

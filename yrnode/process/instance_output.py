@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 from collections.abc import Iterator
@@ -13,6 +14,8 @@ from yrnode.process.paths import open_regular
 
 MAX_OUTPUT_BYTES = 128 * 1024
 BLOCK_BYTES = 256 * 1024
+LATER_BLOCKS = 4
+"""How much a later instance may have written when the log of the previous one is searched late."""
 HEADER_PREFIX = b"--- yrnode: "
 COLOUR = re.compile(r"\x1b\[[\d;]*m")
 
@@ -41,7 +44,7 @@ def read_blocks_backwards(path: Path, instance: str) -> Iterator[str]:
     """Return all that this instance wrote, in blocks of whole lines, the last block first."""
     rest = b""
     marker = f" instance {instance} generation ".encode()
-    for block in _read_files_backwards(path):
+    for block in _skip_later_instances(_read_files_backwards(path), marker):
         _, header, lines = (block + rest).rpartition(marker)
         rest, newline, lines = lines.partition(b"\n")
         # The rest of a line is dropped if it is longer than a block.
@@ -50,6 +53,19 @@ def read_blocks_backwards(path: Path, instance: str) -> Iterator[str]:
         if header:
             return
     yield rest.decode("utf-8", "replace")
+
+
+def _skip_later_instances(blocks: Iterator[bytes], marker: bytes) -> Iterator[bytes]:
+    """Leave out the output of the instances that have started since, if their headers are in the last blocks."""
+    last = list(itertools.islice(blocks, LATER_BLOCKS))
+    end = b"".join(reversed(last))
+    own_at = end.rfind(marker)
+    # In a short log without the instance's header, which a full disk may have lost, the others are earlier ones.
+    is_known = own_at >= 0 or len(last) == LATER_BLOCKS
+    if is_known and (later_at := end.find(HEADER_PREFIX, max(own_at, 0))) >= 0:
+        last = [end[max(0, at - BLOCK_BYTES) : at] for at in range(later_at, 0, -BLOCK_BYTES)]
+    yield from last
+    yield from blocks
 
 
 def _read_files_backwards(path: Path) -> Iterator[bytes]:

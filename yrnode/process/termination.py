@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from yrnode.process.pidfd import send_signal, use_pidfd
 from yrnode.process.process_table import ProcessInfo, is_running, read_argv
+from yrnode.util.loop_monitor import get_running_time
 
 KILL_TIMEOUT_S = 5.0
 _KILL_PERIOD_S = 0.5
@@ -44,11 +45,11 @@ async def terminate_processes(
     leaders = {p.pid for p in processes if p.leads_session}
     receivers = [p for p in processes if p.pid in leaders or p.session_id not in leaders]
     signal_processes(receivers, signal.SIGTERM)
-    deadline = time.monotonic() + (0.0 if _are_stopped(receivers) else grace_s)
+    deadline = get_running_time() + (0.0 if _are_stopped(receivers) else grace_s)
     while True:
         pause_s = _REPEAT_PERIOD_S if repeat else grace_s
-        remaining = await _wait_for_exit(find, min(deadline, time.monotonic() + pause_s), _are_stopped)
-        if _are_stopped(remaining) or time.monotonic() >= deadline:
+        remaining = await _wait_for_exit(find, min(deadline, get_running_time() + pause_s), _are_stopped)
+        if _are_stopped(remaining) or get_running_time() >= deadline:
             return remaining
         signal_processes([p for p in remaining if p.pid in leaders], signal.SIGTERM)
 
@@ -56,16 +57,16 @@ async def terminate_processes(
 async def terminate_all(processes: list[ProcessInfo], find: FindProcesses, grace_s: float) -> list[ProcessInfo]:
     """Send SIGTERM to each process, because their leader may hang. Returns those that remain after `grace_s`."""
     signal_processes(processes, signal.SIGTERM)
-    return await _wait_for_exit(find, time.monotonic() + grace_s, _are_stopped)
+    return await _wait_for_exit(find, get_running_time() + grace_s, _are_stopped)
 
 
 async def kill_processes(processes: list[ProcessInfo], find: FindProcesses, timeout_s: float) -> list[ProcessInfo]:
     """Send SIGKILL until no process is left, or for `timeout_s`. Returns the processes that remain."""
-    deadline = time.monotonic() + timeout_s
-    while processes and time.monotonic() < deadline:
+    deadline = get_running_time() + timeout_s
+    while processes and get_running_time() < deadline:
         # Repeatedly, because a process may fork while the others are searched.
         signal_processes(processes, signal.SIGKILL)
-        processes = await _wait_for_exit(find, min(deadline, time.monotonic() + _KILL_PERIOD_S))
+        processes = await _wait_for_exit(find, min(deadline, get_running_time() + _KILL_PERIOD_S))
     return processes
 
 
@@ -83,7 +84,7 @@ async def kill_all_but_trackers(processes: list[ProcessInfo], find: FindProcesse
     """
     others = await asyncio.to_thread(lambda: [process for process in processes if not _is_tracker(process)])
     signal_processes(others, signal.SIGKILL)
-    return await _wait_for_exit(find, time.monotonic() + _TRACKER_TIMEOUT_S)
+    return await _wait_for_exit(find, get_running_time() + _TRACKER_TIMEOUT_S)
 
 
 def _is_tracker(process: ProcessInfo) -> bool:
@@ -98,8 +99,10 @@ async def _wait_for_exit(
 ) -> list[ProcessInfo]:
     """Wait until no process is left, until the deadline, or until waiting is hopeless. Returns those that remain."""
     poll_s = _MIN_POLL_S
-    while (remaining := await asyncio.to_thread(find)) and time.monotonic() < deadline and not is_hopeless(remaining):
-        await asyncio.sleep(min(poll_s, max(0.0, deadline - time.monotonic())))
+    while (
+        (remaining := await asyncio.to_thread(find)) and get_running_time() < deadline and not is_hopeless(remaining)
+    ):
+        await asyncio.sleep(min(poll_s, max(0.0, deadline - get_running_time())))
         poll_s = min(poll_s * 1.5, _MAX_POLL_S)
     return remaining
 

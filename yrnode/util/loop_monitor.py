@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from weakref import WeakKeyDictionary
 
 from yrnode.util.scheduling import compute_delay
 
@@ -57,10 +58,32 @@ class LoopMonitor:
         """Return monotonic seconds without the stalls. A stall of any length counts as about one tick."""
         return min(time.monotonic(), self._next_tick_at + JITTER_S) - self._total_stalled_s
 
+    def get_resumed_at(self) -> float:
+        """Return the end of the last stall, in monotonic seconds."""
+        return time.monotonic() if self._get_current_stall_s() else self._last_stall_ended_at
+
     def get_stalled_s(self, since: float) -> float:
         """Return the duration of a stall after `since` (monotonic seconds) or shortly before; 0 if there was none."""
         recent = self._last_stall_ended_at + RECOVERY_PERIOD_S >= since
         return self._get_current_stall_s() or (self._last_stall_s if recent else 0.0)
+
+
+_MONITORS: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopMonitor] = WeakKeyDictionary()
+
+
+def get_monitor() -> LoopMonitor:
+    """Return the shared monitor of the running event loop, which the first call starts.
+
+    The daemon's limits use its clock, but its loop keeps the real one: a stall must not delay a lease's renewal.
+    """
+    monitor = _MONITORS.setdefault(asyncio.get_running_loop(), LoopMonitor())
+    monitor.start()
+    return monitor
+
+
+def get_running_time() -> float:
+    """Return monotonic seconds without the stalls of the running event loop."""
+    return get_monitor().get_time()
 
 
 def exclude_stalls(monitor: LoopMonitor) -> None:

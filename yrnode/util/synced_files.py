@@ -34,6 +34,9 @@ def sync_directory(path: Path) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
+    except OSError as e:
+        e.filename = str(path)
+        raise
     finally:
         os.close(fd)
 

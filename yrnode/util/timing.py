@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable
 from dataclasses import dataclass
 from random import uniform
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+LATE_S = 0.25
+"""A timeout that fires this late has run while this process did not."""
 
 
 def compute_backoff(first_s: float, last_s: float, failures: int) -> float:
@@ -36,15 +38,28 @@ class Backoff:
         self.failures = 0
 
 
+async def wait_for_task(task: asyncio.Future[Any], timeout_s: float) -> bool:
+    """Return whether the task has ended in time. It is not cancelled.
+
+    After a pause of this process, the result may be waiting in a socket. So the task gets the lost time once more.
+    """
+    loop = asyncio.get_running_loop()
+    timeout_s = max(timeout_s, 0)
+    due_at = loop.time() + timeout_s
+    await asyncio.wait({task}, timeout=timeout_s)
+    if not task.done() and (late_s := loop.time() - due_at) > LATE_S:
+        await asyncio.wait({task}, timeout=min(late_s, timeout_s))
+    return task.done()
+
+
 async def run_with_timeout(work: Awaitable[T], timeout_s: float) -> T:
     """Await `work` and return its result. After the timeout, cancel it and raise asyncio.TimeoutError.
 
-    Unlike asyncio.wait_for before Python 3.12, it never loses a cancellation.
+    Unlike asyncio.wait_for before Python 3.12, it never loses a cancellation, and it allows for a pause.
     """
     task = asyncio.ensure_future(work)
     try:
-        done, _ = await asyncio.wait({task}, timeout=max(timeout_s, 0))
-        if not done:
+        if not await wait_for_task(task, timeout_s):
             raise asyncio.TimeoutError
         return task.result()
     finally:
@@ -53,5 +68,8 @@ async def run_with_timeout(work: Awaitable[T], timeout_s: float) -> T:
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
     """Return when the event is set, or after the timeout."""
-    with contextlib.suppress(asyncio.TimeoutError):
-        await run_with_timeout(event.wait(), timeout_s)
+    waiting = asyncio.ensure_future(event.wait())
+    try:
+        await asyncio.wait({waiting}, timeout=max(timeout_s, 0))
+    finally:
+        waiting.cancel()

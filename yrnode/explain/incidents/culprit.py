@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from yrnode.explain.incidents import fault_reports
-from yrnode.model.cause import Reason
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.derived import derive_once
 from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord
@@ -39,6 +39,23 @@ def finalize_incident(group: GroupView, snapshot: Snapshot) -> Incident | None:
     if incident is None or incident.origin != group.name:
         return incident
     return replace(find_culprits(incident, snapshot), is_final=True)
+
+
+def add_late_faults(incident: Incident, snapshot: Snapshot) -> Incident:
+    """Return a final incident with the causes that this node has found only after its reports."""
+    for late in snapshot.late_faults.values() if incident.is_final else ():
+        if late.incident == incident.name or (not late.incident and late.report.at == incident.began_at):
+            incident = _add_late_cause(incident, late.report.cause)
+    return incident
+
+
+def _add_late_cause(incident: Incident, cause: Cause) -> Incident:
+    known = incident.culprits
+    is_explained = any(not c.is_symptom and fault_reports.is_explained(c) for c in known)
+    if cause.error and not cause.is_symptom and not is_explained:
+        return replace(incident, culprits=(cause,), certainty=Certainty.CERTAIN)
+    culprits = (cause if c.culprit == cause.culprit and not c.error else c for c in known)
+    return replace(incident, culprits=tuple(culprits))
 
 
 def list_records(incident: Incident, snapshot: Snapshot) -> dict[str, GroupRecord]:

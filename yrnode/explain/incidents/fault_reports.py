@@ -89,6 +89,16 @@ def answers_with_errors(rank: ComponentView) -> bool:
     return cause is not None and cause.reason in FAILED_CHECKS and not cause.is_symptom
 
 
+def add_exit_cause(component: ComponentView, cause: Cause, snapshot: Snapshot) -> FaultReport | None:
+    """Return the report of a component that was stopped before its log had explained its exit."""
+    fault = component.last_fault
+    provisional = component.exit_cause
+    if fault is None or provisional is None or cause == provisional or fault.cause.reason is not provisional.reason:
+        # The system may have shown a better reason, such as a lack of memory.
+        return fault
+    return replace(fault, cause=prepare_cause(_mark_victim(cause), component.name, snapshot))
+
+
 def add_logged_error(rank: ComponentView, text: str, snapshot: Snapshot) -> FaultReport | None:
     """Return the report of a rank that stops with its failed group, with the error that its log had at that time.
 
@@ -139,13 +149,12 @@ def add_reports(group: GroupView, *reports: FaultReport) -> GroupView:
     recovery = group.record.recovery
     known = {*recovery.lost_ranks, *recovery.vacated_nodes}
     reports = tuple(report for report in reports if (report.cause.component or report.cause.node) not in known)
-    ended = sorted(
-        (*group.ended, *reports), key=lambda r: (r.cause.is_symptom, not _is_explained(r.cause), r.at.wall)
-    )
+    ended = sorted((*group.ended, *reports), key=lambda r: (r.cause.is_symptom, not is_explained(r.cause), r.at.wall))
     return replace(group, ended=tuple(ended[:MAX_REPORTS]))
 
 
-def _is_explained(cause: Cause) -> bool:
+def is_explained(cause: Cause) -> bool:
+    """Whether the cause shows more than that a rank has failed."""
     return bool(cause.error) or not cause.component or is_independent(cause)
 
 

@@ -52,11 +52,12 @@ def _join_incident(record: GroupRecord, first: str, incident: Incident) -> Group
 
 
 def decide_action(group: GroupView, snapshot: Snapshot) -> WriteRecords | PublishPhase | None:
-    """Open or close a group's incident, or publish the same phase with other faults.
+    """Open, correct or close a group's incident, or publish the same phase with other faults.
 
     It is called for a group without another action.
     """
-    action = group_incident.decide_close(group, snapshot) or group_incident.decide_open(group, snapshot)
+    action = group_incident.decide_correction(group, snapshot) or group_incident.decide_close(group, snapshot)
+    action = action or group_incident.decide_open(group, snapshot)
     if action is not None and not protocol.describe_mismatch(snapshot):
         return action if decision.may_write(group, snapshot) else None
     published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)

@@ -72,6 +72,15 @@ def decide_open(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     return write_records(GroupOperation.OPEN_INCIDENT, group, cause, record, snapshot)
 
 
+def decide_correction(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
+    """Add a cause to the group's final incident that this node has found too late for its reports."""
+    known = group.record.incident
+    if known is None or (incident := culprit.add_late_faults(known, snapshot)) == known:
+        return None
+    record = replace(group.record, incident=incident)
+    return write_records(GroupOperation.CORRECT_INCIDENT, group, incident.culprits[0], record, snapshot)
+
+
 def _is_planned_outage(group: GroupView, snapshot: Snapshot) -> bool:
     record = group.record
     if group.kind is GroupKind.CACHE or record.cause.reason not in (Reason.OPERATOR, Reason.COUPLED):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import takewhile
 
 from yrnode.model.event import Event, EventType
@@ -26,8 +27,18 @@ _PRECURSORS = {
 
 
 def find_last_events(events: Iterable[Event]) -> dict[str, Event]:
-    """Return the last event of each incident, by name, oldest incident first."""
-    return {event.target: event for event in events if event.incident is not None}
+    """Return the last event of each incident, by name, oldest incident first.
+
+    A correction of a closed incident only changes the summary in the event that has closed it.
+    """
+    last: dict[str, Event] = {}
+    for event in (event for event in events if event.incident is not None):
+        known = last.get(event.target)
+        if known and known.type is EventType.INCIDENT_CLOSED and event.type is EventType.INCIDENT_CORRECTED:
+            last[event.target] = replace(known, incident=event.incident)
+        else:
+            last[event.target] = event
+    return last
 
 
 def list_unclosed(events: Iterable[Event]) -> dict[str, IncidentSummary]:
@@ -42,6 +53,9 @@ def build_timeline(name: str, events: Sequence[Event]) -> list[Event]:
     own = [event for event in events if event.target == name and event.incident]
     if not own:
         return []
+    end_seq = find_last_events(own)[name].seq
+    late = {event.seq for event in own if event.seq > end_seq}
+    own = [event for event in own if event.seq <= end_seq]
     began_at = min(event.at - event.incident.duration_s for event in own if event.incident)
     last_seq = own[-1].seq if own[-1].type is EventType.INCIDENT_CLOSED else events[-1].seq
     # Details from the system may arrive after a short incident has ended. Those after the next one began are its own.
@@ -50,6 +64,6 @@ def build_timeline(name: str, events: Sequence[Event]) -> list[Event]:
     return [
         event
         for event in events
-        if (event.seq <= last_seq or event.seq in details) and event.type not in _ROUTINE
+        if (event.seq <= last_seq or event.seq in details or event.seq in late) and event.type not in _ROUTINE
         if event.at >= began_at - (LOOKBACK_S if event.type in _PRECURSORS else 0.01)
     ]

@@ -35,6 +35,7 @@ from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Op, Put, abs
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
 from yrnode.util.failure_counts import FAILURES
+from yrnode.util.loop_monitor import get_monitor
 
 log = logging.getLogger("yrnode.node")
 
@@ -194,7 +195,8 @@ class ClusterSync:
     def _update_clock_offsets(self, batch: Sequence[KeyEvent], now: float) -> None:
         since = self._watch.unbroken_since
         state = self.node_state
-        if since is None or now - since < LIVE_AFTER_S:
+        # Keys that have waited during a pause of this daemon would make the other clocks appear to be behind.
+        if since is None or now - max(since, get_monitor().get_resumed_at()) < LIVE_AFTER_S:
             return
         for event in batch:
             node = event.key.removeprefix(self.keys.nodes)

@@ -19,6 +19,7 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.runner.component_runner import ComponentRunner, Runners
+from yrnode.node.runner.successor import end_abandoned_successor
 from yrnode.node.state import NodeState
 from yrnode.policy.components import start_limit
 from yrnode.process import adoption, instance_record, json_file, process_table
@@ -91,6 +92,7 @@ def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str
     path = instance_record.get_record_path(runner.owner.run_dir, runner.name)
     problems = list[str]()
     try:
+        end_abandoned_successor(runner.view.spec, runner.owner)
         try:
             record = instance_record.load_record(path)
         except json_file.UnreadableFile as e:

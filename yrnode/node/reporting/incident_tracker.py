@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import replace
 
 from yrnode.explain.incidents import address_holders, history, lost_machines, open_incidents
-from yrnode.explain.incidents.culprit import describe_culprits
+from yrnode.explain.incidents.culprit import add_late_faults, describe_culprits
 from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.repetition import find_repetitions
@@ -26,6 +26,8 @@ from yrnode.telemetry.events import EventLog
 
 MAX_KEPT_EVENTS = 1000
 """How many events are kept for the search for repetitions. An incident has about five."""
+MAX_KEPT_CLOSED = 32
+"""How many closed incidents are kept for a cause that is found late."""
 MANY_INCIDENTS = 8
 SEARCH_PERIOD_S = 10.0
 """While more than `MANY_INCIDENTS` are open, nearly every reconcile has an event, so the search has this period."""
@@ -38,6 +40,7 @@ class IncidentTracker:
         self._node_state = node_state
         self._events = events
         self._open: dict[str, IncidentSummary] = {}
+        self._closed: deque[IncidentSummary] = deque(maxlen=MAX_KEPT_CLOSED)
         self._merged: set[str] = set()
         self._recovering: set[str] = set()
         """The incidents whose group recovers inside its engines."""
@@ -82,6 +85,7 @@ class IncidentTracker:
         self._record_engine_recoveries(snapshot)
         for name in [name for name in self._open if name not in current]:
             self._close(name, snapshot)
+        self._correct_closed(snapshot)
         if not current:
             self._merged.clear()
         beginnings = (summary.incident.began_at for summary in self._open.values())
@@ -160,9 +164,20 @@ class IncidentTracker:
             self._phases[name] = (
                 {} if summary.incident.lost_node == snapshot.node_name else {"detected": snapshot.now}
             )
-        if known is None or describe_culprits(known.incident) != text:
+        has_new_detail = known is not None and first.detail and not known.incident.culprits[0].detail
+        if known is None or describe_culprits(known.incident) != text or has_new_detail:
             event = EventType.INCIDENT_CORRECTED if known else EventType.INCIDENT_OPENED
             self._events.emit(name, event, Cause(first.reason, text, first.detail), incident=summary)
+
+    def _correct_closed(self, snapshot: Snapshot) -> None:
+        """Add the causes that were found only after the end of their incidents."""
+        for index, summary in enumerate(list(self._closed) if snapshot.late_faults else ()):
+            incident = add_late_faults(summary.incident, snapshot)
+            if incident != summary.incident:
+                self._closed[index] = corrected = replace(summary, incident=incident)
+                first = incident.culprits[0]
+                cause = Cause(first.reason, describe_culprits(incident), first.detail)
+                self._events.emit(incident.name, EventType.INCIDENT_CORRECTED, cause, incident=corrected)
 
     def _list_restart_phases(self, target: Affected, since: float) -> dict[str, float]:
         """Return when the target reached each phase of its restart.
@@ -203,3 +218,4 @@ class IncidentTracker:
         summary = replace(summary, duration_s=snapshot.now - began_at, phases=phases)
         cause = Cause(Reason.RECOVERED, f"after {format_time_span(summary.duration_s)}")
         self._events.emit(name, EventType.INCIDENT_CLOSED, cause, incident=summary)
+        self._closed.append(summary)

@@ -51,6 +51,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
 )
 from yrnode.programs.vllm.client.stage_calls import count_awaited_handoffs
 from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups
+from yrnode.util.loop_monitor import get_running_time
 
 if TYPE_CHECKING:
     from yrnode.interface.control import DrainImpactJson
@@ -85,6 +86,8 @@ class Draining:
         self._node_state = state = groups.node_state
         self._events = groups.events
         self._drains: dict[Drain, DrainStatus] = {}
+        self._ends: dict[Drain, float] = {}
+        """When each drain times out, on the clock without this daemon's pauses."""
         self._task = background.start_periodic_task(
             "draining", self._continue_drains, POLL_PERIOD_S, is_needed=lambda: state.operator_requests or state.drain
         )
@@ -174,9 +177,13 @@ class Draining:
 
     async def _continue_drains(self) -> None:
         """Stop or restart the groups that have no unfinished requests, or no time left."""
-        polled = {drain: await self._poll_ranks(drain) for drain in self._list_drains()}
+        began_at = get_running_time()
+        self._ends = {drain: self._ends.get(drain, began_at + drain.timeout_s) for drain in self._list_drains()}
+        polled = {drain: await self._poll_ranks(drain) for drain in self._ends}
+        paused_s = time.monotonic() - get_running_time()
         # A request may have been replaced in the meantime.
-        self._drains = {drain: polled[drain] for drain in self._list_drains() if drain in polled}
+        current = (drain for drain in self._list_drains() if drain in polled)
+        self._drains = {drain: replace(polled[drain], deadline=self._ends[drain] + paused_s) for drain in current}
         for drain, status in list(self._drains.items()):
             if cause := find_drain_end(status, time.monotonic()):
                 self._finish_drain(drain, self._drains.pop(drain), cause)
@@ -251,6 +258,7 @@ class Draining:
         return [rank for rank in ranks if record is None or rank.rank not in record.recovery.lost_ranks]
 
     def _finish_drain(self, drain: Drain, status: DrainStatus, result: Cause) -> None:
+        del self._ends[drain]
         finished = status.deregistered and status.unfinished_requests == 0
         self._events.emit(drain.target, EventType.DRAINED if finished else EventType.DRAIN_TIMEOUT, result)
         self._node_state.wake.set()

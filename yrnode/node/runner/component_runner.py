@@ -29,7 +29,6 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from yrnode.explain.incidents.fault_reports import add_logged_error, answers_with_errors
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.facts import ComponentView
@@ -38,12 +37,13 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.succession import Succession
 from yrnode.node import background
+from yrnode.node.runner.cause_search import CauseSearch
 from yrnode.node.runner.kept_port import KeptPort
 from yrnode.node.runner.prober import Prober
 from yrnode.node.runner.start_preparation import InstallFilter, prepare_start
 from yrnode.node.runner.successor import Successor
 from yrnode.node.state import NodeState
-from yrnode.policy.components import mounts, routers, successors
+from yrnode.policy.components import routers, successors
 from yrnode.policy.components.component import should_run
 from yrnode.process import process_table, termination
 from yrnode.process.adoption import adopt_instance
@@ -58,13 +58,10 @@ from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit
-from yrnode.programs.specs import explain_exit
 from yrnode.util import threads
 from yrnode.util.scheduling import spread_offsets
 
 RETRY_DELAY_S = 1.0
-EXPLAIN_TIMEOUT_S = 2.0
-"""How long decisions wait for the log of an instance that has exited."""
 
 
 @dataclass(frozen=True)
@@ -110,12 +107,16 @@ class ComponentRunner:
         self._operation: asyncio.Task[None] | None = None
         self._saving_ready: asyncio.Task[None] | None = None
         self.is_launching = False
-        self.explaining_exit: asyncio.Task[None] | None = None
-        """Reads the log after an exit, for a limited time. Meanwhile the exit's cause is provisional."""
+        self._search = CauseSearch(name, hooks, context.node_state)
 
     @property
     def view(self) -> ComponentView:
         return self._node_state.components[self.name]
+
+    @property
+    def explaining_exit(self) -> asyncio.Task[None] | None:
+        """The task that waits a short time for the log after an exit. Meanwhile the exit's cause is provisional."""
+        return self._search.explaining_exit
 
     @property
     def watched_pids(self) -> set[int]:
@@ -283,21 +284,8 @@ class ComponentRunner:
             return
         pid = instance.record.main.pid if instance.record.main else None
         ended = UnexpectedExit(view.spec, process_exit, was_ready=view.ready_at is not None, lines=[], pid=pid)
-
-        def read_cause() -> Cause:
-            return explain_exit(replace(ended, lines=self.hooks.read_output(view.spec, instance.id)))
-
-        async def explain() -> None:
-            try:
-                if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S):
-                    self._record_exit(reading.result(), exited_at)
-            finally:
-                self.explaining_exit = None
-
         self._record_exit(create_exit_cause(ended), exited_at)
-        if not mounts.list_outages(view, self._node_state.create_snapshot(exited_at)):
-            reading = threads.POOL.submit(read_cause)
-            self.explaining_exit = background.start_once(f"{self.name} exit", explain())
+        self._search.explain_exit(ended, instance.id, exited_at)
 
     def _record_exit(self, cause: Cause, at: float) -> None:
         self._port.release_later()
@@ -398,7 +386,7 @@ class ComponentRunner:
         must_kill = False
         reading = None
         with background.continue_after_error(f"{self.name} log"):
-            reading = self._begin_reading_error(instance)
+            reading = self._search.complete_fault(instance.id)
         with background.continue_after_error(f"{self.name} pre-stop"):
             must_kill = self.hooks.must_kill()
             await self._context.stop_traffic(self.name, must_kill)
@@ -410,35 +398,13 @@ class ComponentRunner:
             await self._wait_for_remaining(remaining)
         if reading is not None:
             # The group may start, and so name its culprit, as soon as all ranks have stopped.
-            await asyncio.wait([reading])
+            await self._search.wait_for_fault(reading)
         with background.continue_after_error(f"{self.name} leftovers"):
             instance.close()
             if self._port.fits(self.view.spec):
                 await asyncio.to_thread(instance.remove_record)
             else:
                 await asyncio.to_thread(remove_instance_leftovers, instance, self.owner, self._count_removed)
-
-    def _begin_reading_error(self, instance: Instance) -> asyncio.Task[None] | None:
-        """Begin to read the error in a rank's log, if its group has failed.
-
-        The log of each rank of a failed group may show the culprit. The stop adds errors, so it is read first.
-        """
-        view = self.view
-        state = self._node_state
-        if not view.spec.group or not (view.last_fault or state.groups[view.spec.group].record.needs_reports):
-            return None
-        if mounts.list_outages(view, state.create_snapshot(time.monotonic())):
-            return None
-        find = partial(self.hooks.find_logged_error, of_request=answers_with_errors(view))
-        reading = threads.POOL.submit(lambda: find(self.hooks.read_output(view.spec, instance.id)))
-
-        async def record() -> None:
-            if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S) and reading.result():
-                error = state.redact(reading.result())
-                snapshot = state.create_snapshot(time.monotonic())
-                state.record_fault(self.name, add_logged_error(view, error, snapshot), view.last_fault)
-
-        return background.start_once(f"{self.name} log", record())
 
     async def _end_processes(self, instance: Instance, must_kill: bool, grace_s: float) -> list[ProcessInfo]:
         """Return the processes that remain."""
@@ -480,6 +446,7 @@ class ComponentRunner:
             await self._prober.close()
         if self.instance is not None:
             self.instance.close()
+        await self._search.close()
         await self.hooks.close()
 
 

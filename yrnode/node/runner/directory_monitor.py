@@ -24,6 +24,7 @@ from yrnode.process.paths import make_passable
 from yrnode.programs.base.checks import disk
 from yrnode.programs.base.checks.mount import DirectoryWatcher, find_mount_point
 from yrnode.telemetry.events import EventLog
+from yrnode.util.loop_monitor import get_monitor
 
 PERIOD_S = 1.0
 OUTAGE_AFTER_S = 1.0
@@ -98,12 +99,17 @@ class DirectoryMonitor:
 
     async def _read_watchers(self) -> None:
         now = time.monotonic()
+        resumed_at = get_monitor().get_resumed_at()
         for key, components in self._update_watchers().items():
             watcher = self._watchers[key]
             called_at = watcher.called_at
             result = watcher.result
             kind = Reason.CHECK_WARNING if key.startswith("groups.") else Reason.DISK_FULL
             outage = self._node_state.mount_outages.get(key)
+            if called_at is not None:
+                # The thread of the call was paused with the daemon. An outage from before the pause continues.
+                observed_at = outage.since if outage and outage.ended_at is None else resumed_at
+                called_at = max(called_at, observed_at)
             if called_at is not None and now - called_at >= OUTAGE_AFTER_S:
                 if outage is None or outage.ended_at is not None:
                     mount = find_mount_point(watcher.real_path)

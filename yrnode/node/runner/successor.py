@@ -1,29 +1,45 @@
 """An instance that starts beside the present one, and replaces it only if it gets ready.
 
 It has its own record until then, so a later daemon adopts the present instance. A successor that never becomes active
-accepts no connection, and ends by itself.
+accepts no connection. The next daemon ends it, and without one it ends by itself.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.spec import ComponentSpec
+from yrnode.process.adoption import adopt_instance
 from yrnode.process.exit import OnExit, ProcessExit
 from yrnode.process.instance import Instance
-from yrnode.process.instance_record import get_record_path
+from yrnode.process.instance_record import get_record_path, load_record
+from yrnode.process.json_file import UnreadableFile
 from yrnode.process.launch import InstanceOwner, launch_instance
+from yrnode.process.termination import signal_processes
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.specs import explain_exit
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 POLL_PERIOD_S = 0.05
+RECORD_SUFFIX = ".successor"
+
+
+def end_abandoned_successor(spec: ComponentSpec, owner: InstanceOwner) -> None:
+    """Kill the successor of an earlier daemon, if it has not taken over. This uses files, as an adoption does."""
+    path = get_record_path(owner.run_dir, spec.name).with_suffix(RECORD_SUFFIX)
+    with contextlib.suppress(OSError, UnreadableFile):
+        record = load_record(path)
+        if instance := record and adopt_instance(spec, record, owner, lambda _: None):
+            instance.close()
+            signal_processes(instance.list_processes(), signal.SIGKILL)
+        path.unlink()
 
 
 class Successor:
@@ -33,7 +49,7 @@ class Successor:
         self._owner = owner
         self._hooks = hooks
         self._record_path = get_record_path(owner.run_dir, spec.name)
-        self._own_record_path = self._record_path.with_suffix(".successor")
+        self._own_record_path = self._record_path.with_suffix(RECORD_SUFFIX)
         self._exit: ProcessExit | None = None
         self._on_exit: OnExit | None = None
 
@@ -60,9 +76,9 @@ class Successor:
 
     async def wait_until(self, instance: Instance, is_done: Callable[[], bool]) -> Cause | None:
         """Wait until the condition holds. Return why the successor has failed before that, if it has."""
-        deadline = get_loop_time() + self.spec.start_timeout_s
+        deadline = get_running_time() + self.spec.start_timeout_s
         while self._exit is None and not is_done():
-            if get_loop_time() >= deadline:
+            if get_running_time() >= deadline:
                 message = f"did not get its keys and ranks within {self.spec.start_timeout_s:g} s"
                 return Cause(Reason.START_TIMEOUT, message, "", self.spec.name)
             await asyncio.sleep(POLL_PERIOD_S)

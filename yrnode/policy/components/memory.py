@@ -54,7 +54,7 @@ def find_restart_cause(worker: ComponentView, group: GroupView, facts: Facts) ->
     missing = get_missing_bytes(worker) if worker.state is ComponentState.CLEANING else 0
     if not missing or worker.memory is None or component.find_unready_dependencies(worker, facts):
         return None
-    if facts.now < worker.memory.insufficient_since + _get_release_timeout_s(worker):
+    if facts.now < max(worker.memory.insufficient_since, facts.resumed_at) + _get_release_timeout_s(worker):
         return None
     serving = [other for other in facts.groups.values() if other.kind is GroupKind.SERVING]
     ranks = {name for other in serving for name in other.members}

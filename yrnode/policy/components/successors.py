@@ -12,6 +12,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.revision import name_revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.succession import Succession
+from yrnode.policy.components import start_limit
 from yrnode.policy.components.routers import FINISH_REQUESTS_S
 
 
@@ -21,6 +22,9 @@ def must_replace(component: ComponentView, facts: Facts) -> bool:
 
 def restarts_by_successor(component: ComponentView, facts: Facts) -> bool:
     """Whether a planned restart of the component would need no stop now."""
+    if component.state is ComponentState.STARTING and component.spec.instances_dir and not component.exit_cause:
+        # It may serve already, and a stop would prolong an outage. So its successor follows its start.
+        return not must_replace(component, facts) and not start_limit.is_overdue(component, facts)
     if component.lends_port is False or component.state is not ComponentState.READY or component.exit_cause:
         return False
     if not must_replace(component, facts):
@@ -34,7 +38,7 @@ def restarts_by_successor(component: ComponentView, facts: Facts) -> bool:
 
 def decide_start(component: ComponentView, facts: Facts) -> ComponentAction | None:
     """Return the start of a successor if one is due. `restarts_by_successor` must hold."""
-    if component.lends_port is None or (component.succession and component.succession.is_pending):
+    if not component.lends_port or (component.succession and component.succession.is_pending):
         return None
     target = component.spec.rollout_target
     revisions = facts.revisions

@@ -82,7 +82,7 @@ def _find_late_node(group: GroupView, facts: Facts) -> Cause | None:
     if any(mounts.find_blocking_mount(m, facts) or facts.now < (m.deadline or 0.0) for m in members):
         return None
     # A node may have become ready while it could not publish its phase.
-    writable_since = max(facts.etcd_status_since, facts.writes_accepted_since)
+    writable_since = max(facts.etcd_status_since, facts.writes_accepted_since, facts.resumed_at)
     if facts.now < writable_since + START_TIMEOUT_MARGIN_S:
         return None
     is_progressing = facts.now < start_limit.get_progress_end(group, facts) + START_TIMEOUT_MARGIN_S

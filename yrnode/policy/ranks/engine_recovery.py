@@ -174,9 +174,9 @@ def _record_loss(group: GroupView, lost: list[str], cause: Cause, facts: Facts) 
 def get_deadline(group: GroupView, facts: Facts) -> float:
     """Return when the recovery counts as failed.
 
-    A recovery cannot continue without etcd, so its time begins again after an outage.
+    A recovery cannot continue without etcd or this daemon, so its time begins again after an outage or a pause.
     """
-    began_at = max(group.recovery_changed_at, group.record_read_at, facts.etcd_status_since)
+    began_at = max(group.recovery_changed_at, group.record_read_at, facts.etcd_status_since, facts.resumed_at)
     return began_at + facts.settings.recovery_timeout_s
 
 

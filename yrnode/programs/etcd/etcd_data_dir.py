@@ -166,7 +166,7 @@ def claim_data_dir(spec: ComponentSpec, owner: str) -> Cause | None:
         try:
             write_owner(spec.data_dir, cluster, node)
         except OSError as e:
-            problem = f"cannot write {e.filename}: {e.strerror}"
+            problem = f"cannot write {e.filename or spec.data_dir / OWNER_FILE}: {e.strerror}"
     return Cause(Reason.LEFTOVERS, f"cannot start: {problem}", "", spec.name) if problem else None
 
 

@@ -69,7 +69,8 @@ _NOISE = re.compile(
 
 def read_failure_output(path: Path, instance: str) -> list[str]:
     """Return the last lines of an instance, and before them those around the first signs of its failure."""
-    deadline = time.monotonic() + MAX_SEARCH_S
+    # Only CPU time counts, so that a slow disk or a starved daemon does not end the search before the cause.
+    deadline = time.thread_time() + MAX_SEARCH_S
     reports = Counter[str]()
     recent: deque[tuple[int, str]] = deque(maxlen=FOLLOWING_BLOCKS + 1)
     kept: dict[int, str] = {}
@@ -83,7 +84,7 @@ def read_failure_output(path: Path, instance: str) -> list[str]:
         precedes_mark = has_mark
         reports.update(list_working_engines(block))
         has_survived = STARTED_MARK in block or max(reports.values(), default=0) >= 2
-        if has_survived or time.monotonic() > deadline:
+        if has_survived or time.thread_time() > deadline:
             break
     return [line for age in sorted(kept, reverse=True) for line in kept[age].splitlines()]
 
