@@ -121,3 +121,8 @@ def test_the_estimated_time_of_several_starts(
     times = {"etcd": 2.0, "worker": 6.0, "rank/serve/0": 100.0, "rank/serve/1": 110.0}
     s = replace(snapshot(), start_times=StartTimes(times, {"serve": 130.0}, {}))
     assert estimate_start_time(components, groups, s) == expected
+
+
+def test_a_component_that_has_died_without_a_daemon_is_not_starting() -> None:
+    dead = view("router", S.STARTING, exit_unobserved=True)
+    assert get_component_progress(dead, snapshot(dead)) is None

@@ -402,3 +402,17 @@ def test_the_kind_of_a_component_selects_how_its_exit_is_explained(demo_host: Ho
     assert {name: cause.component for name, cause in causes.items()} == {name: name for name in specs}
     assert causes["rank/serve/0"].reason is R.CONFIGURATION
     assert causes["etcd"].reason is causes["worker"].reason is R.START_FAILED
+
+
+@pytest.mark.parametrize(
+    ("status", "line", "is_quoted"),
+    [
+        (ProcessExit(), "request a of client b refused: 401 invalid_api_key", False),
+        (ProcessExit(), "OSError: too many open files", True),
+        (ProcessExit(code=1), "cannot listen", True),
+    ],
+)
+def test_a_relay_that_may_have_been_killed_is_explained_only_by_an_exception(
+    status: ProcessExit, line: str, is_quoted: bool
+) -> None:
+    assert explain_exit("router", status, True, [line], is_relay=True).detail == (line if is_quoted else "")

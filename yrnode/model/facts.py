@@ -446,7 +446,7 @@ class FactView:
     # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""
-    resumed_at: float = 0.0
+    resumed_at: float = -math.inf
     """The end of this daemon's last pause."""
     # StartTimeHistory; its `ranks`: StartTracker
     start_times: StartTimes = field(default_factory=StartTimes)

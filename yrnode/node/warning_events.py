@@ -5,6 +5,8 @@ Examples: the node becomes ready, a check fails that does not restart its compon
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from yrnode.explain.incidents.headline import Headline, ServingState, describe_headline
 from yrnode.explain.status import operation_progress, readiness
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
@@ -79,7 +81,11 @@ class WarningEvents:
     def _detect_slow_start(self, component: ComponentView, snapshot: Snapshot) -> None:
         progress = operation_progress.get_component_progress(component, snapshot)
         key = (component.name, component.instance, EventType.STARTING_SLOWLY)
-        if progress is not None and progress.is_slow and key not in self._reported:
+        if progress is None or key in self._reported:
+            return
+        # A start may have been completed during a pause of this daemon.
+        observed_s = min(progress.elapsed_s, snapshot.now - snapshot.resumed_at)
+        if replace(progress, elapsed_s=observed_s).is_slow:
             self._reported.add(key)
             message = f"{progress.elapsed_s:.0f} s so far, typically {progress.typical_s:.0f} s; no action taken"
             cause = Cause(Reason.CHECK_FAILED, message, progress.activity)

@@ -60,7 +60,7 @@ def decide_open(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     requests = filter(None, map(snapshot.operator_requests.get, (group.name, *group.nodes)))
     times = record.began_at, *(NodeTime(request.requested_by, request.requested_at) for request in requests)
     # A new daemon may adopt ranks as starting that have served for a long time.
-    since = max(snapshot.etcd_status_since, *map(snapshot.to_monotonic, times))
+    since = max(snapshot.etcd_status_since, snapshot.resumed_at, *map(snapshot.to_monotonic, times))
     if snapshot.now - since < SLOW_START_FACTOR * typical_s + OVERDUE_MARGIN_S:
         return None
     announced = format_time_span(max(1, typical_s))

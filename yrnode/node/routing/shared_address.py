@@ -31,7 +31,7 @@ from yrnode.programs.router.address_files import CUT_OFF_FILE, WITHDRAWN_FILE
 from yrnode.programs.router.keepalived_spec import build_reload_command
 from yrnode.relay.protocol.gateways import is_local_address
 from yrnode.util.arp import announce_address
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 from yrnode.util.threads import Lane
 from yrnode.util.timing import Backoff
 
@@ -140,8 +140,8 @@ class SharedAddress:
         address = self._find_address()
         if address is None or not list_other_serving_routers(state.node_name, state.create_snapshot(0.0)):
             return
-        deadline = get_loop_time() + HAND_OVER_TIMEOUT_S
-        while get_loop_time() < deadline:
+        deadline = get_running_time() + HAND_OVER_TIMEOUT_S
+        while get_running_time() < deadline:
             if not is_local_address(address[0]) and await probe_port(*address) is Connection.ACCEPTED:
                 break
             await asyncio.sleep(POLL_PERIOD_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 from yrnode.model.cause import Cause, Reason
@@ -10,6 +11,7 @@ from yrnode.programs.base.program import UnexpectedExit
 
 _OWN_SIGNALS = {signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGTRAP}
 """A process that ends by one of these has crashed. No other process has killed it."""
+_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)\b")
 
 
 def list_messages(output: list[str]) -> list[str]:
@@ -33,7 +35,11 @@ def explain_by_last_message(ended: UnexpectedExit) -> Cause:
     Its output does not explain a kill by another process.
     """
     messages = [] if _is_killed(ended) else list_messages(ended.lines)
-    return create_exit_cause(ended, messages[-1] if messages else "")
+    last = messages[-1] if messages else ""
+    # An adopted relay, whose status is not known, may have been killed too. Its last line is then about a request.
+    is_unknown = ended.status.code is None and ended.status.signal is None
+    is_unrelated = is_unknown and ended.spec.is_relay and not _EXCEPTION.match(last)
+    return create_exit_cause(ended, "" if is_unrelated else last)
 
 
 def _is_killed(ended: UnexpectedExit) -> bool:

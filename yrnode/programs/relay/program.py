@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import sys
 from dataclasses import asdict
 from pathlib import Path
@@ -16,14 +15,13 @@ from pathlib import Path
 from yrnode import relay
 from yrnode.config.layout import get_inner_router_url, get_router_url
 from yrnode.config.router import Router
-from yrnode.model.cause import Cause
 from yrnode.model.check_params import RelayParams
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.programs.base.exit_causes import create_exit_cause, explain_by_last_message
+from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
-from yrnode.programs.base.program import CheckDescription, Program, UnexpectedExit
+from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.rollout_rules import RolloutRules
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.account import find_account_or_default
@@ -34,7 +32,6 @@ from yrnode.relay.protocol import access_log, messages
 
 CORES_PER_PROCESS = 16
 MAX_DEFAULT_PROCESSES = 4
-_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)\b")
 ALLOCATOR = {"PYTHONMALLOC": "malloc"}
 """Python's own allocator would keep most of the memory of a peak."""
 
@@ -99,21 +96,11 @@ def _build_checks(host: Host, router: Router, params: RelayParams) -> tuple[Chec
     return build_process_check(confirmed_by=(name,)), health, *tests
 
 
-def _explain_exit(ended: UnexpectedExit) -> Cause:
-    """Explain an exit by the last message.
-
-    The status of an adopted relay is not known, so it may have been killed. Then only an exception explains its exit.
-    """
-    cause = explain_by_last_message(ended)
-    is_unknown = ended.status.code is None and ended.status.signal is None
-    return create_exit_cause(ended) if is_unknown and not _EXCEPTION.match(cause.detail) else cause
-
-
 PROGRAM = Program(
     kind=RELAY,
     build_specs=_build_specs,
     rollout=RolloutRules(lambda *_: {}),
-    explain_exit=_explain_exit,
+    explain_exit=explain_by_last_message,
     checks=(
         PROCESS,
         CheckDescription(
