@@ -186,6 +186,7 @@ class Draining:
         self._drains = {drain: replace(polled[drain], deadline=self._ends[drain] + paused_s) for drain in current}
         for drain, status in list(self._drains.items()):
             if cause := find_drain_end(status, time.monotonic()):
+                del self._ends[drain]
                 self._finish_drain(drain, self._drains.pop(drain), cause)
         self._node_state.drain = next(iter(self._drains.values()), None)
 
@@ -258,7 +259,6 @@ class Draining:
         return [rank for rank in ranks if record is None or rank.rank not in record.recovery.lost_ranks]
 
     def _finish_drain(self, drain: Drain, status: DrainStatus, result: Cause) -> None:
-        del self._ends[drain]
         finished = status.deregistered and status.unfinished_requests == 0
         self._events.emit(drain.target, EventType.DRAINED if finished else EventType.DRAIN_TIMEOUT, result)
         self._node_state.wake.set()
