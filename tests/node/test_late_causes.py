@@ -1,9 +1,11 @@
 """A cause whose search outlasts the restart still reaches its incident."""
 
+import asyncio
 import os
 import signal
 import threading
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +19,7 @@ from yrnode.model.event import EventType
 from yrnode.model.incident import Affected, FaultReport, Incident, IncidentSummary, LateFault, NodeTime
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.node.runner import cause_search
+from yrnode.policy.components import phase
 from yrnode.process.instance_output import format_header, read_blocks_backwards
 from yrnode.telemetry.events import EventLog
 
@@ -81,3 +84,21 @@ def test_a_late_search_skips_the_next_instance(tmp_path, count):
     log.write_bytes(format_header("r", "i1", 1) + b"old\n" * count + format_header("r", "i2", 2) + b"new\n")
     assert "".join(read_blocks_backwards(log, "i1")).split() == ["old"] * count
     assert "".join(read_blocks_backwards(log, "i2")).split() == ["new"]
+
+
+async def test_a_search_that_outlasts_the_stop_is_published_until_it_ends(monkeypatch):
+    monkeypatch.setattr(cause_search, "RESTART_WAIT_S", 0.01)
+    monkeypatch.setattr(cause_search, "CORRECTION_S", 0.01)
+    facts = snapshot(*(view(name, ComponentState.STOPPED) for name in RANKS), group=serve(record()))
+    state = Mock(components=facts.components, late_searches=frozenset(), create_snapshot=lambda _: facts)
+    has_ended = asyncio.Event()
+
+    def is_published():
+        present = replace(facts, late_searches=state.late_searches)
+        return phase.build_report(present.groups["serve"], present).searches_logs
+
+    search = cause_search.CauseSearch(RANKS[0], Mock(), state)
+    await search.wait_for_fault(asyncio.create_task(has_ended.wait()))
+    assert is_published()
+    has_ended.set()
+    await until(lambda: not is_published())

@@ -36,10 +36,10 @@ def restart(cause, *culprits, incident="pre/2", is_final=True):
     return set_group(SERVICE, "pre", 2, Phase.STOPPING, cause=cause, incident=found)
 
 
-def report(phase, *causes, generation=2, detail=""):
-    """Return a restart whose incident is not final, with this report of the group's node."""
-    snapshot = restart(EXITED, is_final=False)
-    own = PhaseReport(generation, phase, detail=detail, ended=tuple(FaultReport(each, NodeTime()) for each in causes))
+def report(phase, *causes, generation=2, is_final=False, **fields):
+    """Return a restart with this report of the group's node."""
+    snapshot = restart(EXITED, is_final=is_final)
+    own = PhaseReport(generation, phase, ended=tuple(FaultReport(each, NodeTime()) for each in causes), **fields)
     return replace(snapshot, cluster=snapshot.cluster.with_phase_report("pre", "n1", own))
 
 
@@ -61,6 +61,8 @@ REMOVALS = {
     "an exception in an earlier incident": (restart(EXITED, RAISED, incident="pre/1"), "other"),
     "the logs are still compared": (restart(EXITED, is_final=False), "unknown"),
     "an exit is reported, and its log is still searched": (report(Phase.STOPPING, EXITED), "unknown"),
+    "the search outlasts the stop": (report(Phase.CLEAN, EXITED, searches_logs=True), "unknown"),
+    "the search outlasts the restart": (report(Phase.STARTING, is_final=True, searches_logs=True), "unknown"),
     "the node has not reported": (report(Phase.READY, generation=1), "unknown"),
     "an exception of a rank that survives its stop": (report(Phase.STOPPING, RAISED), "raised"),
     "an exception before a backoff": (report(Phase.CLEAN, EXITED, RAISED), "raised"),

@@ -443,6 +443,9 @@ class FactView:
     # The escalation, and `restore_node`
     escalation: Escalation = field(default_factory=Escalation)
     """The escalation for failing requests. Only on the router's node."""
+    # CauseSearch
+    late_searches: frozenset[str] = frozenset()
+    """The ranks that have stopped, although the search of their logs goes on."""
     # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""

@@ -158,6 +158,8 @@ class PhaseReport:
     passed_despite: tuple[Name, ...] = ()
     uses_coordinator: bool = False
     """The datasystem of this node's worker needs a coordinator."""
+    searches_logs: bool = False
+    """The log of a rank that has stopped may still show an exception."""
     is_progressing: bool = False
 
     def __post_init__(self) -> None:

@@ -29,6 +29,8 @@ DECISION_WAIT_S = 2.0
 """How long decisions wait for the log of an instance that has exited."""
 RESTART_WAIT_S = 10.0
 """How long a rank whose processes have ended counts as stopping for the sake of its log."""
+CORRECTION_S = 2.0
+"""The time in which a late cause reaches the group's record."""
 
 
 class CauseSearch:
@@ -107,8 +109,20 @@ class CauseSearch:
 
     async def wait_for_fault(self, completing: asyncio.Task[None]) -> None:
         """Wait for a rank's task of `complete_fault`. Until then, no node takes the reports for complete."""
-        if self._state.components[self._name].spec.group and not self._has_outage():
-            await wait_for_task(completing, RESTART_WAIT_S)
+        if not self._state.components[self._name].spec.group:
+            return
+        if not await wait_for_task(completing, 0.0 if self._has_outage() else RESTART_WAIT_S):
+            self._state.late_searches |= {self._name}
+            self._start_task("log", partial(self._end_late_search, completing))
+
+    async def _end_late_search(self, completing: asyncio.Task[None]) -> None:
+        """Until this ends, the relays do not rule out that a request has crashed the rank."""
+        try:
+            await asyncio.wait([completing])
+            await asyncio.sleep(CORRECTION_S)
+        finally:
+            self._state.late_searches -= {self._name}
+            self._state.wake.set()
 
     async def close(self) -> None:
         await background.cancel_tasks(*self._tasks)

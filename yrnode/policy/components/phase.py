@@ -24,6 +24,8 @@ def build_report(group: GroupView, facts: Facts) -> PhaseReport:
     report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
     if any(member.spec.uses_coordinator for member in facts.list_members(group)):
         report = replace(report, uses_coordinator=True)
+    if not facts.late_searches.isdisjoint(group.members):
+        report = replace(report, searches_logs=True)
     if phase is not Phase.READY:
         report = replace(report, history=facts.start_histories.get(group.name))
     # A rank may be ready before the others have completed what follows its load.
