@@ -36,7 +36,7 @@ from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
 from yrnode.relay.routes import select_groups, select_limited_model
 from yrnode.relay.waiting import RequestWait
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 MAX_PERMIT_S = 60.0
 """The longest time for which an attempt without progress keeps its permit, and so delays other requests."""
@@ -197,7 +197,7 @@ class RelayDelivery:
         client = self._client
         failed_at = time.monotonic()
         # A stall of this process must not count as the duration of a fault.
-        loop_time = get_loop_time()
+        running_time = get_running_time()
         place = f" (group {attempt.group})" if attempt.group else ""
         client.trace.record.last_failure = outcome.value + place
         if attempt.stream.refusal:
@@ -210,9 +210,9 @@ class RelayDelivery:
         is_lost = outcome is AttemptOutcome.ENGINE_DEAD and not client.can_continue
         has_error = attempt.error is not None and self._own_error is not None and not is_lost
         decision = decide_retry(
-            cause, self._history, loop_time, can_continue=client.can_continue, has_error=has_error
+            cause, self._history, running_time, can_continue=client.can_continue, has_error=has_error
         )
-        self._history.record_failure(cause, loop_time)
+        self._history.record_failure(cause, running_time)
         self._prepare_next_attempt(cause, attempt, failed_at)
         if cause is FailureCause.HANG:
             self._history.hung_groups |= {removal["group"] for removal in diagnosis.list_removals()}

@@ -24,7 +24,7 @@ from yrnode.relay.protocol.messages import BlockedRequest, RemovalCause, Removed
 from yrnode.relay.protocol.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcome
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
 from yrnode.relay.state_updates import SILENT_CAUSES, list_serving_groups
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 START_S = 2.0
 """The time after which a request without a stream counts as having made progress, since it has no events."""
@@ -77,7 +77,7 @@ class AttemptDiagnosis:
         self._presumes_crash = False
         """Whether the failure counts as a crash, because the request has gone on before its cause was known."""
         self._failed_at = time.monotonic()
-        self._waiting_since = get_loop_time()
+        self._waiting_since = get_running_time()
 
     async def run(self, permit: Permit, *, is_retry: bool, was_interrupted: bool) -> None:
         """Wait for a sign of the failure's cause, and quarantine the request if it may have crashed the engine.
@@ -210,7 +210,7 @@ class AttemptDiagnosis:
     def _may_go_on(self, *, was_suspect: bool) -> bool:
         """Return whether the request has waited long enough for the cause, because another replica serves."""
         state = self._context.updates.state
-        if state is None or get_loop_time() - self._waiting_since < SLOW_REMOVAL_S:
+        if state is None or get_running_time() - self._waiting_since < SLOW_REMOVAL_S:
             return False
         serving = set(list_serving_groups(state, self._client.demand.model))
         if was_suspect and self._attempt.group in serving:
@@ -235,7 +235,7 @@ class AttemptDiagnosis:
         )
 
     async def _await_sign(self, patience_s: float, unless: Callable[[], bool] = lambda: False) -> None:
-        left_s = self._waiting_since + patience_s - get_loop_time()
+        left_s = self._waiting_since + patience_s - get_running_time()
         await self._context.updates.wait_until(
             lambda: self.list_removals() or self._rank_answers() or unless(), left_s
         )

@@ -35,7 +35,7 @@ from yrnode.relay.pass_through import pass_through
 from yrnode.relay.protocol.request_id import ID_HEADER
 from yrnode.relay.protocol.request_record import LOST
 from yrnode.relay.request_trace import get_trace, is_test_request
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -115,7 +115,7 @@ class RelayEntry:
             finally:
                 self.active -= 1
                 context.bodies.used_bytes -= sum(sizes)
-                self.answered_at = get_loop_time()
+                self.answered_at = get_running_time()
 
     def _reserve_capacity(self, request: web.Request) -> AbstractContextManager[None]:
         """Return a context that counts the request's connection as busy. Raises RelayError at a saturation."""

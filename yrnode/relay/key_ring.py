@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from yrnode.injected.middleware.cache_salts import derive_cache_id
 from yrnode.relay.protocol.client_key import ClientKey, hash_key, name_file_key
 from yrnode.relay.protocol.messages import ANY_MODEL, NO_KEY, AccessRules, GroupKeys
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 CHANGE_WINDOW_S = 10.0
 """How long after a change of the keys a request may still reach a rank or a router with the previous key."""
@@ -46,7 +46,7 @@ class KeyRing:
         has_new_keys = any(known.get(name, new)["keys"] != new["keys"] for name, new in groups.items())
         router = rules["has_outdated_router"], rules.get("router_key", "")
         if has_new_keys or router != (self.has_outdated_router, self.router_key):
-            self._changed_at = get_loop_time()
+            self._changed_at = get_running_time()
         self._with_prefill = groups
         answering = {name: groups[name] for name in rules["groups"]}
         if answering != self.groups:
@@ -57,7 +57,7 @@ class KeyRing:
 
     @property
     def has_just_changed(self) -> bool:
-        return get_loop_time() - self._changed_at < CHANGE_WINDOW_S
+        return get_running_time() - self._changed_at < CHANGE_WINDOW_S
 
     def find_groups(self, offered: Collection[str]) -> set[str]:
         """Find the groups to which the offered keys give access.

@@ -18,7 +18,7 @@ from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_trace import classify_status, is_test_request
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 PREFLIGHT_RETRY_S = 1.0
 
@@ -44,12 +44,12 @@ async def _pass_preflight(context: RelayContext, client: RelayClient) -> web.Str
     A browser sends no inference request after a failed preflight. The wait does not count for `max_waiting`, or
     clients without a key could take all places.
     """
-    ends_at = get_loop_time() + context.settings.max_wait
+    ends_at = get_running_time() + context.settings.max_wait
     while True:
         try:
             await _send_to_reachable_target(context, client)
         except RelayError as e:
-            if e.code != NO_ROUTER or get_loop_time() >= ends_at:
+            if e.code != NO_ROUTER or get_running_time() >= ends_at:
                 raise
         else:
             return client.response

@@ -27,7 +27,7 @@ from yrnode.relay.protocol.request_record import (
 )
 from yrnode.relay.protocol.token_usage import uses_tokens
 from yrnode.relay.response_tokens import TokenCounts, combine_counts, parse_rank_counts
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 MAX_ATTEMPTS = 16
 """The most attempts that a record keeps: the first and the last ones. An outage may cause hundreds."""
@@ -72,8 +72,8 @@ class RequestTrace:
         """The step marks that the client has received. The last one has the number of completion tokens."""
         self.uses_tokens = False
         """Whether the ended request counts as usage."""
-        self.began_at = get_loop_time()
-        """Its arrival in the time of the event loop, from which a drain counts."""
+        self.began_at = get_running_time()
+        """Its arrival on the clock without stalls, from which a drain counts."""
         self._rank_counts = b""
         self._counted_steps = 0
         self._counted_attempt: AttemptRecord | None = None

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from yrnode.relay.failure_cause import ClusterHealth
 from yrnode.relay.protocol.messages import RelayClusterState, RemovedBackend
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 STATE_LIFE_S = 10.0
 REMOVALS_KEPT_S = 300.0
@@ -33,14 +33,14 @@ class StateUpdates:
         """The callbacks for the removal of a group that may never close its connections."""
         self._state: RelayClusterState | None = None
         self._received_at = -math.inf
-        self._needed_at = get_loop_time()
+        self._needed_at = get_running_time()
         self._removals: dict[str, tuple[float, RemovedBackend]] = {}
         self._waiters: set[asyncio.Future[None]] = set()
 
     @property
     def state(self) -> RelayClusterState | None:
         """The last cluster state, or None if the daemon has sent none for `STATE_LIFE_S`."""
-        return self._state if get_loop_time() - self._received_at < STATE_LIFE_S else None
+        return self._state if get_running_time() - self._received_at < STATE_LIFE_S else None
 
     def get_health(self, model: str) -> ClusterHealth:
         """Return the cluster's health for the requests of one model, which the outage of another does not affect."""
@@ -88,7 +88,7 @@ class StateUpdates:
 
     def update(self, state: RelayClusterState) -> None:
         previous, self._state = self._state, state
-        self._received_at = get_loop_time()
+        self._received_at = get_running_time()
         if state["groups"] or not state["has_substitute"]:
             self._needed_at = self._received_at
         if state == previous:
@@ -130,6 +130,6 @@ class StateUpdates:
 
     async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
         """Wait until the condition holds or the timeout ends. It is tested at each new state, and periodically."""
-        deadline = get_loop_time() + timeout_s
-        while not condition() and (left_s := deadline - get_loop_time()) > 0:
+        deadline = get_running_time() + timeout_s
+        while not condition() and (left_s := deadline - get_running_time()) > 0:
             await self.wait_for_change(min(left_s, POLL_PERIOD_S))

@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 from yrnode.relay.context import RelayContext
 from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.saturation import OVERLOAD_AFTER_S, OVERLOAD_LASTS_S
-from yrnode.util.loop_monitor import get_loop_time
+from yrnode.util.loop_monitor import get_running_time
 
 SUBSTITUTE_WAIT_S = 60.0
 """The longest time that a request waits for this node's router while that of another node serves."""
@@ -44,14 +44,14 @@ class RequestWait:
     async def wait_for(self, step: Awaitable[object]) -> None:
         """Wait for the step, and raise RelayError when all steps together have taken `max_wait`."""
         self._model_waits.add(self)
-        began_at = get_loop_time()
+        began_at = get_running_time()
         try:
             await asyncio.wait_for(step, self.left_s)
         except asyncio.TimeoutError:
             max_wait = self._context.settings.max_wait
             raise RelayError(503, "wait_exceeded", f"no rank accepted the request in {max_wait:g} s") from None
         finally:
-            self._waited_s += get_loop_time() - began_at
+            self._waited_s += get_running_time() - began_at
 
     def record_busy_rank(self, retry_after_s: float) -> None:
         """Report an overload to the daemon if the wait has become long."""

@@ -71,37 +71,29 @@ class LoopMonitor:
 _MONITORS: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopMonitor] = WeakKeyDictionary()
 
 
-def get_monitor() -> LoopMonitor:
-    """Return the shared monitor of the running event loop, which the first call starts.
-
-    The daemon's limits use its clock, but its loop keeps the real one: a stall must not delay a lease's renewal.
-    """
-    monitor = _MONITORS.setdefault(asyncio.get_running_loop(), LoopMonitor())
-    monitor.start()
+def get_monitor(tick_s: float = TICK_S) -> LoopMonitor:
+    """Return the shared monitor of the running event loop, which the first call starts."""
+    loop = asyncio.get_running_loop()
+    if (monitor := _MONITORS.get(loop)) is None:
+        monitor = _MONITORS[loop] = LoopMonitor(tick_s)
+        monitor.start()
     return monitor
 
 
 def get_running_time() -> float:
-    """Return monotonic seconds without the stalls of the running event loop."""
-    return get_monitor().get_time()
+    """Return monotonic seconds without the stalls of the running event loop, or plain ones without a loop.
 
-
-def exclude_stalls(monitor: LoopMonitor) -> None:
-    """Let the running event loop use the monitor's clock. Call it once, before the loop's first stall.
-
-    No sleep or timeout in the loop is then used up by a stall, not even one of a library.
-    """
-    asyncio.get_running_loop().time = monitor.get_time  # type: ignore[method-assign]
-    monitor.start()
-
-
-def get_loop_time() -> float:
-    """Return the time of the running event loop, for the age of an event that this process has to receive.
-
-    After `exclude_stalls`, it cannot be compared with `time.monotonic`, or with the time of another process. A
-    thread without a loop gets `time.monotonic`.
+    They cannot be compared with `time.monotonic`, or with the time of another process or thread.
     """
     try:
-        return asyncio.get_running_loop().time()
+        return get_monitor().get_time()
     except RuntimeError:
         return time.monotonic()
+
+
+def exclude_stalls(tick_s: float) -> None:
+    """Let the running event loop use that clock, so that a stall uses up no timeout, not even one of a library.
+
+    Call it before anything else. The daemon does not, because a stall must not delay the renewal of its lease.
+    """
+    asyncio.get_running_loop().time = get_monitor(tick_s).get_time  # type: ignore[method-assign]

@@ -14,7 +14,14 @@ from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.util import loop_monitor
-from yrnode.util.loop_monitor import JITTER_S, RECOVERY_PERIOD_S, TICK_S, LoopMonitor, exclude_stalls, get_loop_time
+from yrnode.util.loop_monitor import (
+    JITTER_S,
+    RECOVERY_PERIOD_S,
+    TICK_S,
+    LoopMonitor,
+    exclude_stalls,
+    get_running_time,
+)
 from yrnode.util.scheduling import compute_delay
 
 
@@ -41,8 +48,8 @@ async def test_the_clock_excludes_stalls(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize("stalls", [1, 2])
 def test_a_stall_uses_up_no_timeout_of_the_loop(stalls: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
-        exclude_stalls(LoopMonitor(0.1))
-        began_at = get_loop_time()
+        exclude_stalls(0.1)
+        began_at = get_running_time()
         timeout = asyncio.create_task(asyncio.sleep(1.0))
         for _ in range(stalls):
             await asyncio.sleep(0.01)
@@ -50,7 +57,7 @@ def test_a_stall_uses_up_no_timeout_of_the_loop(stalls: int, monkeypatch: pytest
         await asyncio.sleep(0.01)
         assert not timeout.done()
         await timeout
-        assert 1.0 <= get_loop_time() - began_at < 2.0
+        assert 1.0 <= get_running_time() - began_at < 2.0
 
     asyncio.run(run())
 
