@@ -106,6 +106,9 @@ def run_daemon(
         configure_logging(redact=secrets)
         migrate_state_dir(owner)
         _prepare_own_certificates(local.cluster)
+        if local.file_error:
+            used = f"node {local.renderer.node} with {name_revision(local.current.id)}"
+            log.warning("starting as %s, because the file is refused: %s", used, local.file_error)
         for line in warnings:
             log.warning("check: %s", line)
         for line in local.renderer.parse_file(local.current, name_revision(local.current.id)).warnings:

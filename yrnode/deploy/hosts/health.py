@@ -20,6 +20,13 @@ def list_fenced_nodes(status: StatusJson) -> list[str]:
     return list(dict.fromkeys(fenced))
 
 
+def list_retired_nodes(status: StatusJson) -> list[str]:
+    """Return the nodes that are fenced, and the absent ones that a spare has replaced."""
+    spares = status["config"]["spares"]
+    replaced = spares["successors"] if spares else ()
+    return [*list_fenced_nodes(status), *(name for name in replaced if is_absent(name, status))]
+
+
 def find_dispensable_nodes(status: StatusJson) -> dict[str, str]:
     """Return the nodes without which a deployment can go on, each with the reason."""
     found = {}

@@ -33,7 +33,7 @@ from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.security import keep_generated_key
-from yrnode.node.revisions.startup import find_local_config, keep_reading
+from yrnode.node.revisions.startup import describe_new_name, find_local_config, keep_reading
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 from yrnode.programs import filter_checks
 from yrnode.programs.base.preflight import ports
@@ -260,6 +260,8 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
     release = f"to use it here, stop yrnode there and remove {Path(DEFAULT_FILE).parent} and {state_dir}"
     if name is not None and str(name) != cluster.cluster:
         raise UsageError(f"it belongs to cluster {name}; {release}")
+    if problem := describe_new_name(cluster, request.node, state_dir):
+        raise UsageError(problem)
     if saved.node not in ("", request.node):
         raise UsageError(f"it previously ran as node {saved.node}; use that name, or {release}")
     if file != DEFAULT_FILE:

@@ -14,6 +14,7 @@ from yrnode.config.etcd_access import OUTAGE, describe_securing
 from yrnode.config.layout import get_startup_settings
 from yrnode.deploy.hosts.files import list_key_scripts
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
+from yrnode.deploy.hosts.health import list_retired_nodes
 from yrnode.deploy.hosts.supported_versions import PREVIOUS_RELEASE, describe_unsupported
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy
 from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
@@ -77,7 +78,8 @@ def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
     if replaced := _find_replaced_revision(hosts):
         reversals = _describe_reversal(hosts, replaced, is_unattended=is_unattended)
         running = replaced.parse()
-        reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped)
+        retired = list_retired_nodes(hosts.status) if hosts.status else ()
+        reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped, retired=retired)
         has_other_changes |= differ_beyond_deploy(replaced, hosts.text) or _adds_filter(hosts, replaced)
     replacement = plan_replacement(hosts, running, has_other_changes=has_other_changes)
     warnings = [*_list_warnings(hosts), *_warn_of_other_datasystem(running, hosts.cluster)]

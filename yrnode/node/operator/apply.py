@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,6 +15,7 @@ from yrnode.config.etcd_access import describe_default_change, describe_opening
 from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
 from yrnode.config.port_filter import has_filter
 from yrnode.config.redacted_values import reject_lost_secrets, reject_redacted_values
+from yrnode.config.renamed_nodes import describe_renaming
 from yrnode.config.yaml import parse_yaml
 from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
@@ -108,7 +109,9 @@ async def apply_revision(
         renderer = sync.library.renderer
         sources = [earlier] if earlier else [*known, current.revision]
         revision = await asyncio.to_thread(renderer.interpret_text, revision, sources, request.file)
-        new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        new = await asyncio.to_thread(
+            _prepare_revision, sync.library, revision, request.file, _list_retired_nodes(snapshot)
+        )
         if request.filter and not new.cluster.network.filter:
             raise UsageError(f"{request.file}: network.filter is false; remove that key to use --filter")
         named_keys = state.named_keys or NamedKeys()
@@ -252,14 +255,23 @@ async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
 _OVERTAKEN = "apply: another revision has just been applied; run this command again to compare with it"
 
 
-def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -> LoadedRevision:
+def _list_retired_nodes(snapshot: Snapshot) -> set[str]:
+    """Return the absent nodes that are fenced, or that a spare has replaced."""
+    replaced = (step.old for step in snapshot.revisions.replacements.history)
+    spares = snapshot.revisions.spares.machines
+    return {*snapshot.cluster.fences, *(node for node in replaced if node in spares)} - snapshot.cluster.nodes.keys()
+
+
+def _prepare_revision(
+    library: RevisionLibrary, revision: Revision, file: str, retired: Collection[str]
+) -> LoadedRevision:
     """Validate the text without running its scripts. Blocks."""
     renderer = library.renderer
     current = library.current
     revision = renderer.mark_replacements(revision, current.cluster, file)
     cluster = renderer.parse_placed(revision, file)
     reject_redacted_secrets(renderer, current.revision, revision, file)
-    reject_fixed_changes(renderer.parse_placed(current.revision, file), cluster, file)
+    reject_fixed_changes(renderer.parse_placed(current.revision, file), cluster, file, retired=retired)
     edited_in = revision.number if library.has_edited_scripts(cluster) else current.revision.scripts_changed_in
     revision = replace(revision, scripts_changed_in=edited_in)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
@@ -270,7 +282,7 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     # A move to datasystem 0.10 by `bin.dscli` shows only in the installed program.
     before = library.node_state.revisions.rendered[current.revision.id]
     if not revision.is_filtered and _uses_coordinator(rendered) and not _uses_coordinator(before):
-        return _prepare_revision(library, replace(revision, is_filtered=True), file)
+        return _prepare_revision(library, replace(revision, is_filtered=True), file, retired)
     return new
 
 
@@ -318,10 +330,17 @@ def reject_redacted_secrets(renderer: Renderer, current: Revision, new: Revision
     reject_lost_secrets(before, after, create_redactor(renderer.parse_revision(current), renderer.file, ()))
 
 
-def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
-    """Raise UsageError if a key changes that cannot change now. `is_stopped`: nothing runs on this node."""
+def reject_fixed_changes(
+    old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False, retired: Collection[str] = ()
+) -> None:
+    """Raise UsageError if a key or a node's name changes that cannot change now.
+
+    `is_stopped`: nothing runs on this node. `retired`: the nodes that are fenced or replaced.
+    """
     if never := list_changed_keys(old, new, Effect.NEVER):
         raise UsageError(f"{file}: {never[0]} can never change: that would be a different cluster")
+    if problem := describe_renaming(old, new, retired):
+        raise UsageError(f"{file}: {problem}")
     keys = list_fixed_changes(old, new)
     if keys and not is_stopped:
         advice = "; ".join(filter(None, (STOP_ADVICE, describe_default_change(old, new), describe_opening(old, new))))

@@ -21,6 +21,7 @@ from yrnode.config.load import ClusterFile, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, read_image_stage, read_own_image
 from yrnode.config.paths import find_file
+from yrnode.config.renamed_nodes import describe_renaming, find_new_name
 from yrnode.config.yaml import list_texts, parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
@@ -42,13 +43,14 @@ class LocalConfig:
     """The configuration that this node has on its own disk.
 
     `saved.current` is empty if `current` is only the file. `cluster`: the newest revision that has this node, for its
-    address and directories.
+    address and directories. `file_error`: why the file is not used, if it is refused.
     """
 
     renderer: Renderer
     saved: SavedRevisions
     current: Revision
     cluster: Cluster
+    file_error: str = ""
 
     @property
     def is_in_use(self) -> bool:
@@ -80,13 +82,16 @@ def find_local_config(
         # It may contain the node's name.
         wait_for_mount("state_dir", found.cluster.state_dir)
         name = identify_node(found.cluster, node, prefer_saved=True)
-    except UsageError:
+        state_dir = get_node_directories(found.cluster, name).state_dir
+        wait_for_mount("state_dir", state_dir)
+        if problem := describe_new_name(found.cluster, name, state_dir):
+            raise UsageError(f"{file}: {problem}")
+    except UsageError as e:
         # An edit that was never applied must not keep the node from starting.
         if local := _find_without_file(os.path.abspath(file), node or os.environ.get("YRNODE_NODE"), wait_for_mount):
-            return local
+            return replace(local, file_error=e.lines[0])
         raise
-    renderer = Renderer(os.path.abspath(file), name, get_node_directories(found.cluster, name).state_dir, os.environ)
-    wait_for_mount("state_dir", renderer.state_dir)
+    renderer = Renderer(os.path.abspath(file), name, state_dir, os.environ)
     local = _load_saved(renderer)
     if local is None:
         found = keep_security(keep_reading(found, renderer.state_dir), renderer.state_dir)
@@ -102,6 +107,22 @@ def find_local_config(
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
         raise UsageError(f"{file}: cluster: {problem}; set that name, or use a different state_dir")
     return local
+
+
+def describe_new_name(cluster: Cluster, node: str, state_dir: Path) -> str:
+    """Return why `node` is refused as the new name of the node whose state is saved here, or an empty string."""
+    saved = RevisionFiles(state_dir).load_state()
+    if saved.node in ("", node):
+        return ""
+    local = _load_saved(Renderer(saved.file, saved.node, state_dir, os.environ))
+    if local is None:
+        return ""
+    current = local.renderer.parse_placed(local.current, saved.file)
+    if current.cluster != cluster.cluster or find_new_name(current, cluster, saved.node) != node:
+        return ""
+    problem = describe_renaming(current, cluster, current.nodes.keys() - {saved.node})
+    # A node that was off during its removal has not saved that revision.
+    return f"{problem}. If {saved.node} has left the cluster already, only move {state_dir} away"
 
 
 def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
