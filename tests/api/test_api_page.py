@@ -21,7 +21,7 @@ from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
 from yrnode.explain.incidents import chinese
-from yrnode.explain.incidents.advice import ADVICE, ERROR_ADVICE
+from yrnode.explain.incidents.advice import ADVICE, ERROR_ADVICE, VARIANTS
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.parts import Condition
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
@@ -166,8 +166,8 @@ def test_every_text_has_a_chinese_translation():
 def test_every_advice_has_a_chinese_translation_with_the_same_urgency_and_values():
     translations = read_translations("ADVICE_ZH")
     assert translations.keys() == {kind.value for kind in ADVICE}
-    for kind, advice in ADVICE.items():
-        translated = translations[kind.value]
+    for kind, advice in (ADVICE | VARIANTS).items():
+        translated = advice.text_zh
         assert find_placeholders(translated) == find_placeholders(advice.text), kind
         assert translated.startswith("需要处理") == advice.action_needed, kind
         assert translated.startswith("无需处理") == advice.text.startswith("no action needed"), kind

@@ -10,12 +10,18 @@ import pytest
 from tests.support.pages import ROOT, list_anchors
 from tests.support.releases import FORMAT_1, FORMAT_2, LAST_RELEASE, require_commit
 from yrnode.api.runbook import find_section, make_anchor, render_runbook
-from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
+from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, VARIANTS, AdviceTemplate
 from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
-TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START, AdviceTemplate(True, "", GENERAL_SECTION))
+TEMPLATES = (
+    *ADVICE.values(),
+    *VARIANTS.values(),
+    *PATTERN_ADVICE.values(),
+    CANNOT_START,
+    AdviceTemplate(True, "", GENERAL_SECTION),
+)
 ALERTS = (ROOT / "packaging/prometheus/alerts.yaml").read_text("utf-8")
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.node.revisions.two_revisions import Edits, TwoRevisions
-from yrnode.explain.incidents.advice import ADVICE
+from yrnode.explain.incidents.advice import ADVICE, VARIANTS
 from yrnode.explain.incidents.commands import place_commands
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.model.cluster import Fence
@@ -79,7 +79,8 @@ def test_a_new_etcd_is_not_started_on_a_spare(spares: str, nodes: str) -> None:
 def test_only_commands_for_the_whole_cluster_are_offered_for_a_fault_of_another_node() -> None:
     """A new command fails here until it is known to work on every node, or is placed on its own."""
     values = {"node": "b", "component": "worker", "target": "worker", "incident": "b/1"}
-    commands = {c.format_map(values) for row in (*ADVICE.values(), *PATTERN_ADVICE.values()) for c in row.commands}
+    rows = (*ADVICE.values(), *VARIANTS.values(), *PATTERN_ADVICE.values())
+    commands = {c.format_map(values) for row in rows for c in row.commands}
     here = place_commands(commands, "b", TwoRevisions({}, {"router.node": "b"}).create_snapshot())["a"]
     anywhere = {
         "deploy",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.cards import CardWriter
 from yrnode.explain.incidents import chinese, start_advice
-from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED
+from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED, VARIANTS
 from yrnode.model.cause import Reason
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.text import shorten_names
@@ -64,6 +64,8 @@ class ChineseCardWriter(CardWriter):
     def _describe_advice(self, advice: AdviceJson) -> str:
         values = {name: chinese.PLACES_ZH.get(value, value) for name, value in advice["values"].items()}
         template = chinese.PATTERN_ADVICE_ZH.get(values.get("pattern", "")) or chinese.ADVICE_ZH[advice["kind"]]
+        if variant := VARIANTS.get(values.get("variant", "")):
+            template = variant.text_zh
         notes = values.get("notes", "").split()
         if advice["kind"] == Reason.CONFIGURATION and "served" in notes:
             template = NO_LONGER_ACCEPTED.text_zh

@@ -9,6 +9,9 @@ from yrnode.model.limits import Count, Delay, Name, Text, truncate_fields
 
 MAX_DETAIL_LENGTH = 300
 """The length limit of a cause's detail. Redact a text before you cut it, because half a secret is not recognized."""
+SURVIVES_KILL = "did not exit after SIGKILL"
+LOST_HITS = "lost its prefix cache hits"
+"""Two parts of messages, for which a cause gets its own advice."""
 
 
 class Reason(OpenEnum):
@@ -48,7 +51,7 @@ class Reason(OpenEnum):
     WORKER_RESTARTED = "worker-restarted"  # the datasystem worker restarted, and the ranks have to follow
     CLOCK_CHANGED = "clock-changed"  # the wall clock was set, or yrnode did not run for some time
     LEFTOVERS = "leftovers"  # something that a previous instance left prevents a start
-    DISK_FULL = "disk-full"  # state or log files cannot be written
+    DISK_FULL = "disk-full"  # state or log files cannot be written, whether the disk is full, read-only or faulty
     MOUNT_UNRESPONSIVE = "mount-unresponsive"  # a file system that the component uses does not answer
     INTERNAL_ERROR = "internal-error"  # an exception in yrnode itself
     READY = "ready"  # the startup checks have passed

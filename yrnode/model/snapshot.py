@@ -69,8 +69,8 @@ class NodeView(FactView):
     """By cause, how many requests this node's relay has left out of its access log."""
     # DirectoryMonitor
     disk_uses: tuple[ResourceUse, ...] = ()
-    full_directories: Mapping[str, str] = field(default_factory=dict)
-    """By path: the device of each directory whose disk has the problem `disk-full`."""
+    unwritable_directories: Mapping[str, str] = field(default_factory=dict)
+    """By path: each directory that a problem `disk-full` covers, with its device, or its path for a denied write."""
     # Draining
     drain: DrainStatus | None = None
     """Set while this node finishes its requests before it stops."""

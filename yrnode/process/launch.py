@@ -28,7 +28,7 @@ from yrnode.process.termination import kill_until_gone
 from yrnode.process.user_rights import use_rights_of
 
 _HOST_ERRORS: Mapping[int | None, Reason] = {
-    **dict.fromkeys(DISK_FULL_ERRORS, Reason.DISK_FULL),
+    **dict.fromkeys((*DISK_FULL_ERRORS, errno.EROFS), Reason.DISK_FULL),
     errno.EAGAIN: Reason.TASK_LIMIT,
     errno.ENOMEM: Reason.INSUFFICIENT_MEMORY,
 }

@@ -1,4 +1,4 @@
-"""A disk that fills up is one warning, and then one problem."""
+"""A disk that fills up is one warning and then one problem, whose advice follows the error."""
 
 import errno
 import os
@@ -14,13 +14,15 @@ from tests.support.waiting import until
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.incidents.low_resources import list_fullest_uses, mark_low
 from yrnode.explain.incidents.node_health import build_health
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.resources import Resource, ResourceUse
+from yrnode.model.snapshot import NodeProblem
 from yrnode.node.problems import report_problems
 from yrnode.node.reporting import detectors
 from yrnode.node.runner import directory_monitor
 from yrnode.node.state import NodeState
+from yrnode.programs.base.checks import disk as disk_checks
 from yrnode.programs.base.checks import mount
 from yrnode.telemetry.events import EventLog
 from yrnode.util.failure_counts import FailureSummary
@@ -78,18 +80,21 @@ async def test_three_directories_on_one_disk(tmp_path, monkeypatch):
         await expect(50, 0)
         disk.f_ffree = disk.f_favail = 500
         await expect(50, 0, "running out of inodes")
+        disk.f_flag = os.ST_RDONLY
+        await expect(50, 3, "on a read-only file system")
     finally:
         await monitor.close()
 
 
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO])
 @pytest.mark.parametrize("is_reported", [True, False])
-def test_failed_writes_are_left_to_the_problem_of_the_disk(is_reported, monkeypatch):
-    full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+def test_failed_writes_are_left_to_the_problem_of_the_disk(is_reported, number, monkeypatch):
+    full = OSError(number, os.strerror(number))
     errors = {"save its events": full, "save /state/a": full, "save /other/a": full, "listen": "the port is in use"}
     monkeypatch.setattr(
         detectors, "list_drops_and_failures", lambda _: [(s, s, FailureSummary(e, 0)) for s, e in errors.items()]
     )
-    s = cluster(full_directories={"/state": "1"} if is_reported else {})
+    s = cluster(unwritable_directories={"/state": "1"} if is_reported else {})
     assert list(detectors.detect_drops_and_failures(s)) == (["save /other/a", "listen"] if is_reported else [*errors])
 
 
@@ -100,3 +105,56 @@ def test_the_disk_is_the_obstacle_of_the_components_that_wait_for_it():
     status = get_status(add_health(s, "n2", problems=(replace(start, cause=replace(start.cause, node="n2")),)))
     assert [problem["node"] for problem in status["problems"]] == ["n1", "n2"]
     assert "state_dir is full" in status["incidents"][0]["obstacle"]["text"]
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_shown"),
+    [
+        ("/state/a.log cannot be rotated: Read-only file system", False),
+        ("/state/a.log cannot be rotated: Permission denied", False),
+        ("/other/a.log cannot be rotated: Read-only file system", True),
+        ("/state/a.log cannot be rotated: Input/output error; /state/b.log was removed while it is written", True),
+        ("cannot send: Operation not permitted", True),
+    ],
+)
+def test_a_check_that_only_repeats_the_problem_of_the_disk_is_hidden(failure, is_shown):
+    problems = {"check logs": {"logs": NodeProblem(Cause(Reason.CHECK_WARNING, failure), 1.0)}}
+    health = build_health(cluster(problems=problems, unwritable_directories={"/state": "1"}))
+    assert bool(health.problems) == is_shown
+
+
+@pytest.mark.parametrize(
+    ("number", "free_blocks", "free_inodes", "remedy"),
+    [
+        (errno.ENOSPC, 0, 9000, "free space"),
+        (errno.ENOSPC, 50, 9000, "free space"),
+        (errno.ENOSPC, 50, 0, "many small files"),
+        (errno.EDQUOT, 0, 9000, "quota"),
+        (errno.EROFS, 0, 9000, "mount it writable"),
+        (errno.EIO, 0, 9000, "replace that disk"),
+        (errno.EACCES, 0, 9000, "owner"),
+        (errno.EPERM, 50, 9000, "attributes"),
+        (errno.ENOTDIR, 50, 9000, "correct this error"),
+    ],
+)
+def test_the_advice_follows_the_error(tmp_path, monkeypatch, number, free_blocks, free_inodes, remedy):
+    def fail_to_create(*_):
+        raise OSError(number, os.strerror(number))
+
+    disk = os.statvfs_result((GIB, GIB, 100, free_blocks, free_blocks, 10_000, free_inodes, free_inodes, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    monkeypatch.setattr(disk_checks, "create_file", fail_to_create)
+    message = disk_checks.probe_directory("log_dir", tmp_path, "").detail
+    problem = Problem(Cause(Reason.DISK_FULL, message, node="n1"), NodeTime("n1", 1.0))
+    [shown] = get_status(add_health(cluster(), "n1", problems=(problem,)))["problems"]
+    assert (shown["kind"], shown["advice"]["action_needed"]) == ("disk-full", True)
+    assert remedy in shown["advice"]["text"]
+    assert ("full" in shown["text"] + shown["advice"]["runbook"]) == (remedy == "free space")
+
+
+def test_processes_that_survive_sigkill_are_one_problem_that_needs_a_reboot():
+    causes = (Cause(Reason.LEFTOVERS, f"{SURVIVES_KILL}: pid {n}", "", f"rank/serve/{n}", "n1") for n in (0, 1))
+    problems = tuple(Problem(cause, NodeTime("n1", 1.0), ("serve",)) for cause in causes)
+    status = get_status(add_health(cluster(stopping(fault("n1"))), "n1", problems=problems))
+    assert [problem["kind"] for problem in status["problems"]] == ["leftovers"]
+    assert status["incidents"][0]["advice"]["text"].startswith("action needed: reboot n1")

@@ -114,3 +114,14 @@ def test_a_socket_name_with_a_line_break_cannot_forge_a_user() -> None:
         forged.listen()
         assert f" 9 {folder}/a\n" in Path("/proc/net/unix").read_text()
         assert directory_users.find_directory_user(folder) == ""
+
+
+def test_only_a_file_that_no_process_maps_is_named_and_it_remains(
+    segment: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_memory, "list_shared_memory", lambda: (str(segment),))
+    segment.write_bytes(bytes(2 << 20))
+    with segment.open("r+b") as file, mmap.mmap(file.fileno(), 0):
+        assert shared_memory.describe_unused_memory() == ""
+    assert f"2 MiB that no process here maps: {segment.name}" in shared_memory.describe_unused_memory()
+    assert segment.exists()

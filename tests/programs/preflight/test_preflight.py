@@ -338,7 +338,7 @@ def mounted(place: Place) -> Iterator[Callable[[str], Path]]:
     ("options", "problem"),
     [
         ("size=8m", "disk full: 8 MB free"),
-        ("size=100m,nr_inodes=100", "disk full: 99 inodes free"),
+        ("size=100m,nr_inodes=100", "out of inodes: 99 inodes free"),
         ("size=100m,ro", "{} is on a read-only file system"),
     ],
 )

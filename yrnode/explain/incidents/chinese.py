@@ -1,10 +1,10 @@
 # ruff: noqa: RUF001
 """The Chinese texts of the web page and the notifications. Those of a reason are in its row in `advice.py`."""
 
-from yrnode.explain.incidents.advice import ADVICE
+from yrnode.explain.incidents.advice import ADVICE, VARIANTS
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 
-_SECTIONS = [advice.runbook for advice in (*ADVICE.values(), *PATTERN_ADVICE.values())]
+_SECTIONS = [advice.runbook for advice in (*ADVICE.values(), *VARIANTS.values(), *PATTERN_ADVICE.values())]
 
 ADVICE_ZH = {reason.value: advice.text_zh for reason, advice in ADVICE.items()}
 

@@ -8,6 +8,7 @@ from yrnode.model.layout import is_group_member
 from yrnode.model.snapshot import Snapshot
 
 _HOST_COMMANDS = (
+    "dmesg",
     "journalctl",
     "systemctl",
     "npu-smi",

@@ -8,13 +8,15 @@ from dataclasses import replace
 from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.start_advice import attach_history
 from yrnode.explain.incidents.unreachable_ranks import list_lasting_failures
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
 from yrnode.model.facts import ComponentView
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
+from yrnode.model.write_errors import is_failed_write
 from yrnode.policy import published_health
+from yrnode.policy.components import mounts
 from yrnode.policy.published_health import create_problem, sort_problems
 from yrnode.policy.ranks import collapses, wrong_answers
 from yrnode.policy.revisions.changed_checks import get_limits
@@ -32,9 +34,11 @@ _ROOT_CAUSES = (
 def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     stored = list(_list_stored_problems(snapshot))
     problems = [problem for problem in stored if problem.cause.reason in _ROOT_CAUSES]
-    problems += [attach_history(_explain_collapse(problem, snapshot), snapshot) for problem in health.problems]
+    own = (problem for problem in health.problems if not _waits_for_mount(problem.cause, snapshot))
+    problems += [attach_history(_explain_collapse(problem, snapshot), snapshot) for problem in own]
     problems += _find_postponed_checks(snapshot)
-    problems += [problem for problem in stored if problem.cause.reason not in _ROOT_CAUSES]
+    others = (problem for problem in stored if problem.cause.reason not in _ROOT_CAUSES)
+    problems += [problem for problem in others if not _repeats_disk_problem(problem.cause, snapshot)]
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     is_witness = snapshot.lost_machines and find_witness(snapshot) == snapshot.node_name
     losses = tuple(snapshot.lost_machines.values()) if is_witness else ()
@@ -45,6 +49,20 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
         problems=sort_problems(problems),
         lost_machines=losses,
         unreachable_replicas=tuple(sorted(unreachable)),
+    )
+
+
+def _waits_for_mount(cause: Cause, snapshot: Snapshot) -> bool:
+    """Whether a process survives SIGKILL while its mount does not answer, whose repair then ends it."""
+    component = snapshot.components.get(cause.component)
+    return SURVIVES_KILL in cause.message and component is not None and bool(mounts.list_outages(component, snapshot))
+
+
+def _repeats_disk_problem(cause: Cause, snapshot: Snapshot) -> bool:
+    """Whether a check has found only failed writes to reported directories, as in the rotation of logs."""
+    failures = f"{cause.message} {cause.detail}".split("; ")
+    return cause.reason is Reason.CHECK_WARNING and all(
+        is_failed_write(each, snapshot.unwritable_directories) for each in failures
     )
 
 
@@ -63,7 +81,7 @@ def _explain_collapse(problem: Problem, snapshot: Snapshot) -> Problem:
 
 def _list_stored_problems(snapshot: Snapshot) -> Iterator[Problem]:
     # The warning of a full disk is hidden instead of ended, because its end would be logged as a recovery.
-    hidden = {str(use.key) for use in snapshot.disk_uses if use.instance in snapshot.full_directories.values()}
+    hidden = {str(use.key) for use in snapshot.disk_uses if use.instance in snapshot.unwritable_directories.values()}
     for stored in (found[key] for found in snapshot.problems.values() for key in found if key not in hidden):
         problem = create_problem(stored.cause, "", stored.since, snapshot, *stored.blocks)
         problem = replace(problem, is_expiring=stored.is_expiring)

@@ -6,7 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from yrnode.explain.incidents import start_advice
-from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE, NO_LONGER_ACCEPTED, AdviceTemplate
+from yrnode.explain.incidents.advice import (
+    ADVICE,
+    CANNOT_START,
+    ERROR_ADVICE,
+    NO_LONGER_ACCEPTED,
+    VARIANTS,
+    AdviceTemplate,
+    find_variant,
+)
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.explain.status.operation_progress import SLOW_START_FACTOR, OperationProgress
 from yrnode.model.cause import HOST_PROBLEMS, START_FAILURES, Cause, Reason
@@ -204,6 +212,8 @@ def create_advice(cause: Cause, snapshot: Snapshot, target: str, *, has_served: 
         "target": cause.component if is_single else target,
         "etcd": ", ".join(snapshot.names.component_nodes.get(ETCD_COMPONENT, ())) or "the hosts",
     }
+    if variant := find_variant(cause):
+        return _fill_template(VARIANTS[variant], kind, cause, values | {"variant": variant})
     advice = _fill_template(ADVICE[kind], kind, cause, values)
     for plan in automatic.plan_replacements(snapshot) if kind is Reason.NODE_LOST else ():
         if plan.old == cause.node and automatic.can_replace_now(plan, snapshot):

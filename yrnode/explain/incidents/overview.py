@@ -12,7 +12,7 @@ from yrnode.explain.incidents.headline import Headline, ServingState, evaluate_h
 from yrnode.explain.incidents.lost_machines import attribute_to_loss, merge_losses
 from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
-from yrnode.explain.incidents.problems import list_problems, merge_full_disks
+from yrnode.explain.incidents.problems import list_problems, merge_host_problems
 from yrnode.explain.incidents.routers import evaluate_routers
 from yrnode.model.cause import Reason
 from yrnode.model.facts import Connection
@@ -72,7 +72,7 @@ def build_overview(snapshot: Snapshot) -> Overview:
     if incidents or any(absence.unreachable_groups for absence in snapshot.absent_nodes.values()):
         # Every other worker reports the one that has failed.
         problems = [p for p in problems if not (p.cause.reason is Reason.CHECK_WARNING and p.cause.is_symptom)]
-    return Overview(result, caches | groups, incidents, merge_full_disks(problems), routers.by_node)
+    return Overview(result, caches | groups, incidents, merge_host_problems(problems), routers.by_node)
 
 
 def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:

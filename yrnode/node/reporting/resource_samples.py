@@ -13,10 +13,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from yrnode.explain.incidents.low_resources import HYSTERESIS, RULES
 from yrnode.model.facts import ComponentView
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.units import MB
 from yrnode.process import process_table
+from yrnode.process.cleanup.shared_memory import describe_unused_memory
 from yrnode.process.control_group import ControlGroup, read_numbers
 from yrnode.process.paths import read_text
 from yrnode.process.process_table import ProcessInfo
@@ -157,7 +159,11 @@ def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse
     with contextlib.suppress(OSError):
         disk = os.statvfs(root / "dev/shm")
         used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
-        yield ResourceUse(Resource.SHARED_MEMORY, used, disk.f_blocks * disk.f_frsize, "/dev/shm")  # noqa: S108
+        size = disk.f_blocks * disk.f_frsize
+        # The search reads the memory maps of all processes.
+        may_be_low = used >= (RULES[Resource.SHARED_MEMORY].threshold - HYSTERESIS) * size > 0
+        note = describe_unused_memory() if may_be_low else ""
+        yield ResourceUse(Resource.SHARED_MEMORY, used, size, "/dev/shm", note=note)  # noqa: S108
 
 
 def _read_reserved_bytes(worker: _Member) -> int:

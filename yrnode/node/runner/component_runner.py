@@ -29,7 +29,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
@@ -423,7 +423,7 @@ class ComponentRunner:
         self._may_have_strays = False
 
     async def _wait_for_remaining(self, processes: list[ProcessInfo]) -> None:
-        problem = f"did not exit after SIGKILL: {', '.join(map(str, processes))}"
+        problem = f"{SURVIVES_KILL}: {', '.join(map(str, processes))}"
         self._node_state.set_cause(self.name, Cause(Reason.LEFTOVERS, problem, "", self.name))
         self._node_state.wake.set()
         await asyncio.sleep(RETRY_DELAY_S)

@@ -16,6 +16,7 @@ from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok
 from yrnode.model.facts import MountOutage
 from yrnode.model.resources import ResourceUse
+from yrnode.model.write_errors import WriteError, find_write_error
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check, remove_node_check
 from yrnode.node.state import NodeState
@@ -50,8 +51,8 @@ class DirectoryMonitor:
         self._watchers: dict[str, DirectoryWatcher] = {}
         self._recorded: dict[str, CheckResult] = {}
         self._samples: dict[str, _DiskSample] = {}
-        self._full_disks: dict[str, str] = {}
-        """The device of each directory that has the problem `disk-full`. One directory stands for its device."""
+        self._unwritable: dict[str, str] = {}
+        """What each directory with the problem `disk-full` stands for: its device, or its path for a denied write."""
         self._own = layout.get_node_directories(get_cluster(), node_state.node_name)
         self._update_watchers()
         self._task = background.start_periodic_task("directories", self._read_watchers, PERIOD_S)
@@ -78,7 +79,7 @@ class DirectoryMonitor:
                 self._watchers.pop(key).close()
                 state.mount_outages = {name: outage for name, outage in state.mount_outages.items() if name != key}
                 remove_node_check(state, key)
-                self._full_disks.pop(key, None)
+                self._unwritable.pop(key, None)
         for key, (path, _) in directories.items():
             if key not in self._watchers:
                 is_written = not key.startswith("groups.")
@@ -128,13 +129,15 @@ class DirectoryMonitor:
         self._publish_disks(now)
 
     def _record_result(self, key: str, result: CheckResult, kind: Reason) -> None:
-        self._full_disks.pop(key, None)
+        self._unwritable.pop(key, None)
         is_repeated = False
         if kind is Reason.DISK_FULL and result.status is CheckStatus.FAIL:
-            device = self._samples[key].device
-            is_repeated = device in self._full_disks.values()
+            sample = self._samples[key]
+            is_denied = find_write_error(result.detail) is WriteError.PERMISSION
+            place = str(sample.path) if is_denied else sample.device
+            is_repeated = place in self._unwritable.values()
             if not is_repeated:
-                self._full_disks[key] = device
+                self._unwritable[key] = place
         record_node_check(self._node_state, self._events, key, result, None if is_repeated else kind)
 
     def _publish_disks(self, now: float) -> None:
@@ -143,8 +146,8 @@ class DirectoryMonitor:
         samples = [self._samples[key] for key in reversed(self._watchers) if key in self._samples]
         uses = {use.key: use for sample in samples for use in sample.uses}
         state.disk_uses = mark_low(uses.values(), state.disk_uses, now)
-        full = (sample for sample in samples if sample.device in self._full_disks.values())
-        state.full_directories = {str(sample.path): sample.device for sample in full}
+        places = ((str(sample.path), place) for sample in samples for place in (str(sample.path), sample.device))
+        state.unwritable_directories = {path: place for path, place in places if place in self._unwritable.values()}
 
     async def close(self) -> None:
         for watcher in self._watchers.values():

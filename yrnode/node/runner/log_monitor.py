@@ -71,7 +71,8 @@ def _rotate_log(path: Path) -> str:
     except OSError as e:
         return f"{path} cannot be rotated: {e.strerror}"
     if rotation and rotation.lost_bytes:
-        flood = f"its component wrote more than {2 * log_rotation.MAX_BYTES // MB} MB between two rotations"
+        limit = 2 * log_rotation.MAX_BYTES // MB
+        flood = f"the log grew by more than {limit} MB between two rotations; look there for a message that repeats"
         cause = "there was no space to rotate it" if rotation.is_disk_full else flood
         log.warning("%s: %d MB of older output removed: %s", path, rotation.lost_bytes // MB, cause)
         DROPS.add(f"bytes of {path}", cause, rotation.lost_bytes)

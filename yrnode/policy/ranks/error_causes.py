@@ -18,7 +18,8 @@ _HOST_ERRORS = (
         r"cannot allocate memory(?! in static TLS)|\bMemoryError|bad_alloc",
     ),
     (Reason.TASK_LIMIT, "too many threads run", r"start new thread|newosproc|pthread_create|Errno 11\]"),
-    (Reason.DISK_FULL, "a disk is full", "no space left on device|disk quota exceeded"),
+    (Reason.DISK_FULL, "a disk is full", "no space left on device"),
+    (Reason.DISK_FULL, "a disk quota is exceeded", "disk quota exceeded"),
 )
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from enum import Enum
 from functools import partial
 
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_token, process_table
 from yrnode.process.cleanup import directory_users, orphans, ports, shared_memory, stale_files
@@ -105,7 +105,7 @@ async def _end_earlier_instances(
         find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components, listed_ticks)
         remaining += await _end_processes(find_unlisted, UNLISTED_GRACE_S, count_removed)
     if remaining:
-        return f"{_join(remaining)} of a previous instance still runs after SIGKILL; the start waits for it to exit"
+        return f"{_join(remaining)} of a previous instance {SURVIVES_KILL}; the start waits for it to exit"
     uncertain = await asyncio.to_thread(orphans.find_uncertain_processes, prefix, state_dir, spec.log_file)
     if uncertain:
         return f"{_join(uncertain)} may belong to a previous instance, which cannot be proven; kill it, {_ADVICE}"

@@ -11,8 +11,17 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from yrnode.model.text import shorten_names
+from yrnode.model.units import MB
 from yrnode.process import json_file, process_table
-from yrnode.process.shared_memory import SharedMemorySegment, list_mapped_memory
+from yrnode.process.log_rotation import get_used_bytes
+from yrnode.process.paths import find_status
+from yrnode.process.shared_memory import (
+    SHARED_MEMORY_PREFIXES,
+    SharedMemorySegment,
+    list_mapped_memory,
+    list_shared_memory,
+)
 
 LEFTOVERS_FILE = "leftover-memory.json"
 _LOCK = threading.Lock()
@@ -54,6 +63,21 @@ def remove_instance_memory(
         else:
             path.unlink(missing_ok=True)
         return removed
+
+
+def describe_unused_memory() -> str:
+    """Name the largest files that engines have created and that no process maps, or return an empty string.
+
+    That is no proof that they may be removed: their users may run in another container.
+    """
+    paths = [path for path in list_shared_memory() if path.startswith(SHARED_MEMORY_PREFIXES)]
+    mapped = {segment.path for segment in read_memory_users()[0]} if paths else ()
+    sizes = {path: get_used_bytes(status) for path in paths if path not in mapped and (status := find_status(path))}
+    if (total := sum(sizes.values())) < MB:
+        return ""
+    names = shorten_names([Path(path).name for path in sorted(sizes, key=lambda path: (-sizes[path], path))])
+    files = f"{total // MB} MiB that no process here maps: {names}"
+    return f"dead ranks have probably left {files} (see yrnode clean --dry-run)"
 
 
 def read_memory_users() -> tuple[dict[SharedMemorySegment, int], int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 import threading
@@ -14,6 +15,7 @@ from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.resources import Resource, ResourceUse
+from yrnode.model.write_errors import WriteError, find_write_error
 from yrnode.process.log_rotation import get_used_bytes
 from yrnode.process.paths import create_file, find_status, walk_files
 
@@ -38,7 +40,8 @@ def probe_directory(name: str, path: Path, writer: str) -> CheckResult:
     except OSError as e:
         problem = explain_write_error(path, e)
     if problem:
-        return fail("; ".join(filter(None, (f"{name} {path} {problem}", writer))))
+        needs_room = find_write_error(problem) in (WriteError.SPACE, WriteError.QUOTA)
+        return fail("; ".join(filter(None, (f"{name} {path} {problem}", writer if needs_room else ""))))
     free = disk.f_bavail * disk.f_frsize
     return ok(f"{name} {path}: {free / _MB:.0f} MB free")
 
@@ -77,8 +80,9 @@ def find_unwritable(paths: Iterable[Path]) -> str:
 def explain_write_error(path: Path, error: OSError) -> str:
     """Return why the directory cannot be written: "is full: 0.5 MB free"."""
     problem = ""
-    with contextlib.suppress(OSError):
-        problem = _describe_full_disk(os.statvfs(path))
+    if error.errno == errno.ENOSPC:
+        with contextlib.suppress(OSError):
+            problem = _describe_full_disk(os.statvfs(path))
     return problem or f"cannot be written: {error.strerror}"
 
 
@@ -87,7 +91,7 @@ def _describe_full_disk(disk: os.statvfs_result) -> str:
     if free < LOW_BYTES:
         return f"is full: {free / _MB:.1f} MB free"
     if disk.f_files and disk.f_favail < LOW_INODES:
-        return f"is full: {disk.f_favail} inodes free"
+        return f"is out of inodes: {disk.f_favail} inodes free"
     return ""
 
 

@@ -57,7 +57,10 @@ def evaluate_directory(path: Path, *, may_be_full: bool) -> tuple[str, str] | No
         disk = os.statvfs(path)
         # First, because another owner would not help.
         if disk.f_flag & os.ST_RDONLY:
-            return f"{path} is on a read-only file system", elsewhere
+            return (
+                f"{path} is on a read-only file system",
+                f"repair it if dmesg shows errors, remount it, or {elsewhere}",
+            )
         if not os.access(path, os.W_OK | os.X_OK):
             return f"no permission to write in {path}", f"run as its owner, change its owner, or {elsewhere}"
     except OSError as e:
@@ -67,6 +70,6 @@ def evaluate_directory(path: Path, *, may_be_full: bool) -> tuple[str, str] | No
         message = f"disk full: {free_bytes / 1024**2:.0f} MB free, {MIN_FREE_BYTES / 1024**2:.0f} MB needed"
         return message, f"free some space or {elsewhere}"
     if disk.f_files and disk.f_favail < MIN_FREE_INODES and not may_be_full:
-        message = f"disk full: {disk.f_favail} inodes free, {MIN_FREE_INODES} needed"
-        return message, f"remove some files or {elsewhere}"
+        message = f"out of inodes: {disk.f_favail} inodes free, {MIN_FREE_INODES} needed"
+        return message, f"remove directories with many small files, or {elsewhere}"
     return None

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from dataclasses import replace
 
 from yrnode.config.layout import get_devices_per_part, list_node_servers
 from yrnode.model.standby import STANDBY_BYTES
 from yrnode.policy.components.memory import compute_budget
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.process.cleanup.shared_memory import describe_unused_memory
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 from yrnode.programs.base.spec import memory
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
 
@@ -61,6 +63,8 @@ def check_queue_memory(context: PreflightContext) -> list[Finding]:
     if_empty = evaluate_queue_memory(devices, disk.f_blocks * disk.f_frsize)
     if context.is_trial and finding.severity is not if_empty.severity:
         return [Finding.expected(SHM, finding.message, finding.needed)]
+    if finding.severity is Severity.WARNING and (unused := describe_unused_memory()):
+        return [replace(finding, advice=f"{unused}; remove those, or {finding.advice}")]
     return [finding]
 
 
