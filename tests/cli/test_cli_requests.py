@@ -92,9 +92,9 @@ def test_the_lists_of_a_long_log_are_exact_and_wrong_keys_hide_no_lost_request(t
     assert list_ids(summary.failed) == ["lost", "lost", "r1"]
     assert list_ids(summary.slowest) == ["slow", "slow", "lost"]
     assert [tuple(asdict(client).values()) for client in summary.clients] == [
-        ("10.0.0.1", 1, 2, 0, 18.0, "", 0),
-        ("10.0.0.1", None, 2, 2, 4.0, "", 0),
-        ("10.0.0.2", None, 6000, 6000, 0.0, "", 0),
+        ("10.0.0.1", 1, 2, 0, 18.0, "", 0, 0, 0),
+        ("10.0.0.1", None, 2, 2, 4.0, "", 0, 0, 0),
+        ("10.0.0.2", None, 6000, 6000, 0.0, "", 0, 0, 0),
     ]
 
 
@@ -143,9 +143,20 @@ async def test_the_overview_has_the_last_hour_of_all_relays(relays):
     assert (code, err, head[0].endswith(": 2, failed: 1")) == (0, "", True)
     assert " ".join(failed[2].split()[2:]) == "10.0.0.1 (key 2) 502 no_answer - 0 ms - 3.0 s b"
     assert [line.split()[-1] for line in slowest[2:]] == ["b", "a"]
-    assert " ".join(clients[2].split()) == "10.0.0.1 (key 2) 2 1 0 3.2 s"
+    assert " ".join(clients[2].split()) == "10.0.0.1 (key 2) 2 1 0 3.2 s -"
     _, out, _ = await relays.search("--until", "1h", "-o", "json")
     assert [(each["id"], each["node"]) for each in json.loads(out)["slowest"]] == [("old", "n0")]
+
+
+async def test_each_busy_client_has_its_hit_rate_over_all_relays(relays):
+    def create(address, cached_tokens, duration_s):
+        return create_record("r", 1, address, prompt_tokens=100, cached_tokens=cached_tokens, duration_s=duration_s)
+
+    relays.write("n0", create("10.0.0.1", 90, 3.0), create("10.0.0.1", None, 3.0), create("10.0.0.2", 0, 2.0))
+    relays.write("n1", create("10.0.0.1", 70, 3.0), create("10.0.0.3", None, 1.0))
+    _, out, _ = await relays.search()
+    rows = out.partition("Busiest clients:\n")[2].partition("\n\n")[0].splitlines()
+    assert [row.split()[-1] for row in rows] == ["RATE", "80%", "0%", "-"]
 
 
 async def test_consecutive_periods_share_no_request_but_a_listed_time_includes_its_own(relays):

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from yrnode.relay.conversation import hash_conversation, is_later_turn
+from yrnode.relay.conversation import hash_conversation, hash_opening, is_later_turn
 from yrnode.relay.demand import read_demand
 from yrnode.relay.rank_choice import Target, choose_rank
 
@@ -154,3 +154,20 @@ def test_a_few_busy_conversations_overload_no_rank(seed):
 def test_relays_of_all_processes_and_versions_agree():
     ranks = [choose_rank(hash_conversation({"messages": [user(str(n))]}), [A, B, C], {}) for n in range(16)]
     assert "".join(rank.group for rank in ranks) == "abaabbacaaabcaca"
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda text, question: {"messages": [{"role": "system", "content": text}, user(question)]},
+        lambda text, question: {"system": text, "messages": [user(question)]},
+        lambda text, question: {"messages": [user(text + question)]},
+        lambda text, question: {"prompt": text + question},
+    ],
+)
+def test_questions_about_one_long_text_have_the_same_opening(build):
+    text = "x" * 3000
+    opening = hash_opening(build(text, "Why?"))
+    assert hash_opening(build(text, "How?")) == opening != 0
+    assert hash_opening(build(f"1{text}", "Why?")) != opening != hash_opening(build(text, "Why?"), "salt")
+    assert hash_opening(build(text[:1000], "Why?")) == 0

@@ -195,6 +195,7 @@ async def test_a_later_turn_is_cached_only_at_the_same_instance_of_its_rank():
         await send_turn(relay)
         first, second, third = sorted(await relay.wait_for_records(3), key=lambda record: record.time)
     assert [each.attempts[0].cached_size for each in (first, second, third)] == [0, first.size, 0]
+    assert [each.attempts[0].repeats_opening for each in (first, second, third)] == [False, True, False]
     assert first.conversation == second.conversation == third.conversation != 0
     assert third.attempts[0].prompt_rate > second.attempts[0].prompt_rate > 0
     assert second.attempts[0].body_rate > second.attempts[0].prompt_rate

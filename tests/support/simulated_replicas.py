@@ -28,6 +28,9 @@ class Prompt:
     only_at: str = ""
     misses_cache: bool = False
     """The rank computes all of it, although it looks like a later turn."""
+    document: int = 0
+    """The number of a text that is 90 % of the prompt, and that other conversations begin with too."""
+    address: str = "127.0.0.1"
 
 
 @dataclass
@@ -41,6 +44,9 @@ class Replica:
     decode_slowdown: float = 1.0
     path_s_per_byte: float = 0.0
     spoil: Callable[[RequestRecord], None] = lambda record: None
+    has_prefix_cache: bool = True
+    documents: set[tuple[int, int]] = field(default_factory=set)
+    """The cached ones, each with the generation that has computed it."""
     load: int = 0
     free_at: float = 0.0
     prefill_s: float = 0.0
@@ -130,7 +136,11 @@ class SimulatedReplicas:
         attempt = AttemptRecord(replica.name, replica.group, generation=replica.generation, outcome=COMPLETED)
         attempt.load, attempt.capacity = replica.load, replica.capacity
         attempt.cached_size = previous if previous <= prompt.size else 0
-        record = RequestRecord("id", self.now, "127.0.0.1", is_inference=True, outcome=COMPLETED, attempts=[attempt])
+        if prompt.document:
+            attempt.repeats_opening = self._work.record_opening(prompt.document, "", replica.name, replica.generation)
+        record = RequestRecord(
+            "id", self.now, prompt.address, is_inference=True, outcome=COMPLETED, attempts=[attempt]
+        )
         record.size, record.conversation = prompt.size, prompt.conversation
         record.is_stream, record.max_tokens = prompt.is_stream, prompt.max_tokens
         inflows = self._work.add_body(replica.name, self.now, prompt.size, attempt.cached_size)
@@ -153,7 +163,13 @@ class SimulatedReplicas:
         [attempt] = record.attempts
         replica.ends = sorted(at for at in replica.ends if at > self.now)
         place_at = replica.ends[-replica.capacity] if len(replica.ends) >= replica.capacity else self.now
-        cached_size = 0 if prompt.misses_cache else attempt.cached_size
+        cached_size = attempt.cached_size
+        if prompt.document:
+            cached_size = prompt.size * 9 // 10 if (prompt.document, replica.generation) in replica.documents else 0
+            replica.documents.add((prompt.document, replica.generation))
+        if prompt.misses_cache or not replica.has_prefix_cache:
+            cached_size = 0
+        record.prompt_tokens, record.cached_tokens = prompt.size // 4, cached_size // 4
         prefill_s = (prompt.size - cached_size) / PREFILL_BYTES_PER_S * replica.prefill_slowdown
         replica.free_at = max(replica.free_at, self.now) + prefill_s
         replica.prefill_s += prefill_s

@@ -76,6 +76,8 @@ REQUEST_KEYS: dict[type, dict[str, Doc]] = {
         "open_requests": Doc("the number of its open requests"),
         "failed": Doc("how many of them were rejected, refused or lost"),
         "duration_s": Doc("the sum of the durations of both"),
+        "prompt_tokens": Doc("the prompt tokens of its ended requests whose cached tokens are known"),
+        "cached_tokens": Doc("how many of them came from a cache. The ratio is the client's hit rate"),
     },
     KeyUsage: {
         "key_name": Doc("the name of the API key; empty for the requests without one"),

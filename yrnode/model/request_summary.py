@@ -65,6 +65,8 @@ class ClientUsage:
     duration_s: float
     key_name: str = ""
     open_requests: int = 0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
 
 
 @dataclass

@@ -23,6 +23,7 @@ class Flow:
     `first_tokens`: requests by the upper bound of their time to the first token, as vLLM writes it, such as "+Inf".
     `token_gaps`, `token_gaps_s`: the number and the total length of the times between two tokens.
     `duration_s`, `wait_s`: the total time that the requests have taken, and waited in the relay. Ranks lack both.
+    `cache_queries`, `cache_hits`: the prompt tokens that a rank has looked up in its caches, and found there.
     """
 
     requests: float = 0.0
@@ -34,6 +35,8 @@ class Flow:
     prompt_tokens: float = 0.0
     duration_s: float = 0.0
     wait_s: float = 0.0
+    cache_queries: float = 0.0
+    cache_hits: float = 0.0
 
     def __add__(self, other: Flow) -> Flow:
         own = self.first_tokens
@@ -47,6 +50,8 @@ class Flow:
             self.prompt_tokens + other.prompt_tokens,
             self.duration_s + other.duration_s,
             self.wait_s + other.wait_s,
+            self.cache_queries + other.cache_queries,
+            self.cache_hits + other.cache_hits,
         )
 
     def __mul__(self, factor: float) -> Flow:
@@ -60,6 +65,8 @@ class Flow:
             self.prompt_tokens * factor,
             self.duration_s * factor,
             self.wait_s * factor,
+            self.cache_queries * factor,
+            self.cache_hits * factor,
         )
 
     def drop_fastest(self, count: float) -> Flow:
@@ -74,6 +81,10 @@ class Flow:
     @property
     def mean_token_gap_s(self) -> float | None:
         return self.token_gaps_s / self.token_gaps if self.token_gaps else None
+
+    @property
+    def hit_rate(self) -> float | None:
+        return min(1.0, self.cache_hits / self.cache_queries) if self.cache_queries > 0 else None
 
     def estimate_first_token_s(self) -> float | None:
         """Return the median, interpolated within its bucket. Beyond the last bound, it is that bound."""

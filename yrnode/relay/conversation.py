@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import re
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
 from yrnode.injected.middleware.outline import ARRAY
+from yrnode.relay.protocol.request_record import OPENING_LENGTH
 
 PLAIN_PROMPT_LENGTH = 256
 """How many characters or token IDs are hashed of a prompt in which no chat turns are recognized."""
@@ -31,6 +33,17 @@ def hash_conversation(fields: Mapping[str, Any], salt: str = "") -> bytes | None
     """
     beginning = b"".join(text.encode(errors="replace") for text in _list_beginning(fields))
     return hashlib.sha256(salt.encode() + beginning).digest() if beginning else None
+
+
+def hash_opening(fields: Mapping[str, Any], salt: str = "") -> int:
+    """Return a checksum of a prompt's opening, which many conversations may share. It is 0 for a shorter prompt."""
+    prompt = fields.get("prompt")
+    opening = ""
+    for text in [prompt] if isinstance(prompt, str) else _list_beginning(fields):
+        opening += text[: OPENING_LENGTH - len(opening)]
+        if len(opening) == OPENING_LENGTH:
+            return zlib.crc32((salt + opening).encode(errors="replace"))
+    return 0
 
 
 def is_later_turn(fields: Mapping[str, Any]) -> bool:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from yrnode.injected.middleware import marks
 from yrnode.injected.middleware.outline import ARRAY
-from yrnode.relay.conversation import hash_conversation, is_later_turn
+from yrnode.relay.conversation import hash_conversation, hash_opening, is_later_turn
 from yrnode.relay.protocol.paths import may_reach_engine
 from yrnode.relay.rank_choice import Target
 
@@ -60,6 +60,8 @@ class Demand(Struct, frozen=True):
     """Whether the request may go to an avoided replica, and so show whether that has recovered."""
     has_several_choices: bool = False
     """Whether `n` is anything but 1. vLLM also reads it from a text or a float."""
+    opening: int = 0
+    """The checksum of the prompt's opening, or 0. Only the record uses it."""
 
     @property
     def load(self) -> int:
@@ -116,6 +118,7 @@ def read_demand(
         names_blocks=isinstance(transfer, dict) and bool(transfer.get("remote_block_ids")),
         sequences=_count_sequences(fields, prompts),
         has_several_choices=fields.get("n") not in (None, 1, "1"),
+        opening=hash_opening(fields, salt),
     )
 
 

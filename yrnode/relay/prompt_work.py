@@ -18,6 +18,7 @@ from yrnode.relay.protocol.request_record import AttemptRecord
 MEMORY_S = 15.0
 """The time constant with which a prompt's weight decays, because it delays other requests only for a while."""
 _TURNS = 1 << 16
+_OPENINGS = 1 << 14
 _RANKS = 1 << 14
 _TURN_NUMBERS = 2
 _RANK_NUMBERS = 3
@@ -50,14 +51,16 @@ class RankInflows(Struct, frozen=True):
 
 
 class PromptWork:
-    """Tables of the conversations' last turns and the ranks' inflows. Create it before the processes fork.
+    """Tables of the conversations' last turns, the prompts' openings and the ranks' inflows.
 
-    The tables are in shared memory without a lock, because a lost update or a collision only spoils one estimate.
+    Create it before the processes fork. The tables are in shared memory without a lock, because a lost update or a
+    collision only spoils one estimate.
     """
 
     def __init__(self) -> None:
         self._secret = os.urandom(16)
         self._turns = memoryview(mmap.mmap(-1, _TURNS * _TURN_NUMBERS * 4)).cast("I")
+        self._openings = memoryview(mmap.mmap(-1, _OPENINGS * 4)).cast("I")
         self._inflows = memoryview(mmap.mmap(-1, _RANKS * _RANK_NUMBERS * 8)).cast("d")
 
     def number_conversation(self, conversation: bytes | None) -> int:
@@ -74,6 +77,13 @@ class PromptWork:
         self._turns[at] = checksum
         self._turns[at + 1] = min(size, 0xFFFF_FFFF)
         return previous
+
+    def record_opening(self, opening: int, model: str, url: str, generation: int) -> bool:
+        """Record a prompt's opening. Return whether this instance of the rank has had it before."""
+        checksum = zlib.crc32(f"{opening} {model} {url} {generation}".encode(errors="replace"))
+        is_known = self._openings[checksum % _OPENINGS] == checksum
+        self._openings[checksum % _OPENINGS] = checksum
+        return is_known
 
     def add_body(self, url: str, now: float, size: int = 0, cached_size: int = 0) -> RankInflows:
         """Count a further body, and return the rank's inflows with it."""

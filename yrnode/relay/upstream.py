@@ -84,7 +84,10 @@ class Upstream:
         conversation = work.number_conversation(demand.conversation)
         self._client.trace.record.conversation = conversation
         version = self._versions.get(rank.group)
-        previous = work.record_turn(conversation, rank.url, version["generation"] if version else 0, demand.size)
+        generation = version["generation"] if version else 0
+        if demand.opening:
+            self.record.repeats_opening = work.record_opening(demand.opening, demand.model, rank.url, generation)
+        previous = work.record_turn(conversation, rank.url, generation, demand.size)
         # A shorter body has another history, and prompts without turns may share only their beginning.
         if demand.is_later_turn and previous <= demand.size:
             self.record.cached_size = previous

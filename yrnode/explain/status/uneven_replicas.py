@@ -9,7 +9,7 @@ from yrnode.model.layout import GroupLayout
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import WINDOW_S, Flow, Traffic
 from yrnode.policy.components.routers import list_present_routers
-from yrnode.policy.routing.response_comparison import Flaw, is_much_slower
+from yrnode.policy.routing.response_comparison import MIN_HIT_RATE, Flaw, is_much_slower
 
 MIN_TOKEN_GAPS = 100
 """Fewer in a minute say little about the speed."""
@@ -17,6 +17,8 @@ LIKE_LOAD_FACTOR = 1.5
 SHORT_PROMPT = 256
 """Shorter prompts count as equal. The mean length includes the prompts of tests."""
 MIN_QUEUE = 2
+LOST_HIT_RATE = 0.02
+"""A cache that only has to warm up exceeds this within a minute of traffic."""
 
 
 def find_uneven_replicas(
@@ -62,7 +64,16 @@ def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None
     if not is_much_slower(Flaw.TPOT, own_s, other_s):
         return None
     detail = Flaw.TPOT.describe_figures(own_s, other_s, f"on {other}")
-    return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", detail, name)
+    if not _has_lost_hits(own, timed[other]):
+        return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", detail, name)
+    hits = Flaw.HITS.describe_figures(own.hit_rate or 0.0, timed[other].hit_rate or 0.0, f"on {other}")
+    return Cause(
+        Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value} because it has {Flaw.HITS.value}", f"{hits}; {detail}", name
+    )
+
+
+def _has_lost_hits(own: Flow, other: Flow) -> bool:
+    return own.hit_rate is not None and own.hit_rate < LOST_HIT_RATE and (other.hit_rate or 0.0) >= MIN_HIT_RATE
 
 
 def _is_timed(rates: Flow) -> bool:
@@ -73,11 +84,14 @@ def _has_like_load(own: Flow, other: Flow) -> bool:
     """Whether a replica's load is not much higher than another one's.
 
     Longer prompts and longer answers make each step slower. So do more requests, but a slow replica collects them, so
-    their rate counts instead of their number.
+    their rate counts instead of their number. A cache that is still warming up leaves more of each prompt to compute.
     """
+    counts_hits = None not in (own.hit_rate, other.hit_rate) and not _has_lost_hits(own, other)
 
     def list_loads(rates: Flow) -> tuple[float, ...]:
         begun = max(rates.requests, sum(rates.first_tokens.values()), 1 / WINDOW_S)
-        return begun, rates.tokens, max(SHORT_PROMPT, rates.prompt_tokens / begun), rates.tokens / begun
+        prompt = rates.prompt_tokens / begun
+        computed = prompt * (1 - (rates.hit_rate or 0.0)) if counts_hits else prompt
+        return begun, rates.tokens, max(SHORT_PROMPT, prompt), max(SHORT_PROMPT, computed), rates.tokens / begun
 
     return all(a <= LIKE_LOAD_FACTOR * b for a, b in zip(list_loads(own), list_loads(other), strict=True))

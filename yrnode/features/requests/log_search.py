@@ -133,6 +133,9 @@ class _SummaryBuilder:
             client = self._find_client(request, key_name)
             client.requests += 1
             client.duration_s += request.duration_s
+            if request.prompt_tokens is not None and request.cached_tokens is not None:
+                client.prompt_tokens += request.prompt_tokens
+                client.cached_tokens += request.cached_tokens
             if request.outcome not in (COMPLETED, CANCELLED):
                 client.failed += 1
                 summary.failed_count += 1
@@ -188,6 +191,8 @@ class _SummaryBuilder:
         total.open_requests += client.open_requests
         total.failed += client.failed
         total.duration_s += client.duration_s
+        total.prompt_tokens += client.prompt_tokens
+        total.cached_tokens += client.cached_tokens
 
     def _add_key(self, usage: KeyUsage) -> None:
         total = self._find_key(usage.key_name)

@@ -16,7 +16,7 @@ from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
 REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration", "id")
 ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events", "load")
 OPEN_TITLES = ("time", "client", "stage", "rank", "age", "tokens", "id")
-CLIENT_TITLES = ("client", "requests", "failed", "open", "total duration")
+CLIENT_TITLES = ("client", "requests", "failed", "open", "total duration", "hit rate")
 KEY_TITLES = ("key", "requests", *TOKEN_KINDS)
 _CANCEL_HINT = "to end requests: yrnode requests --cancel ID, or --cancel --client ADDRESS"
 
@@ -116,7 +116,9 @@ def _format_attempt_row(number: int, attempt: LoggedAttempt) -> Sequence[object]
 
 
 def _format_client_row(usage: ClientUsage) -> Sequence[object]:
-    return _name_client(usage), usage.requests, usage.failed, usage.open_requests, _format_time(usage.duration_s)
+    counts = usage.requests, usage.failed, usage.open_requests
+    hit_rate = f"{usage.cached_tokens / usage.prompt_tokens:.0%}" if usage.prompt_tokens else ""
+    return _name_client(usage), *counts, _format_time(usage.duration_s), hit_rate
 
 
 def _name_client(source: LoggedRequest | ClientUsage) -> str:

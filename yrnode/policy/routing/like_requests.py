@@ -10,7 +10,7 @@ from functools import cached_property
 from operator import attrgetter
 
 from yrnode.model.grouping import group_pairs
-from yrnode.relay.protocol.request_record import COMPLETED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, OPENING_LENGTH, AttemptRecord, RequestRecord
 
 MARGIN = 1.25
 """A request may have so much more work than its partner."""
@@ -20,6 +20,8 @@ SMALL_SIZE = 1000
 FRAMING_EVENTS = 3
 """A chat stream has events without tokens: one for the role, one for the finish reason, and one that closes it."""
 SEARCHED_PARTNERS = 64
+LOST_HITS_SHARE = 0.2
+"""A request has lost its hits if it has got less than this share of the expected ones."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +76,27 @@ class Work:
     def uncached_size(self) -> int:
         return self.request.size - self.attempt.cached_size
 
+    @cached_property
+    def hit_rate(self) -> float | None:
+        """The share of the prompt that the rank has reported as cached. The counts are those of the last attempt."""
+        request = self.request
+        if request.cached_tokens is None or not request.prompt_tokens or len(request.attempts) > 1:
+            return None
+        return request.cached_tokens / request.prompt_tokens
+
+    @cached_property
+    def expected_hit_rate(self) -> float:
+        """The share of the prompt that this instance of the rank has computed before, so that even a new one has it.
+
+        Behind a router, the relay does not know that.
+        """
+        known_size = max(self.attempt.cached_size, OPENING_LENGTH if self.attempt.repeats_opening else 0)
+        return known_size / max(1, known_size, self.request.size) if self.attempt.rank else 0.0
+
+    @property
+    def has_lost_hits(self) -> bool:
+        return self.hit_rate is not None and self.hit_rate < LOST_HITS_SHARE * self.expected_hit_rate
+
     @property
     def queue_share(self) -> float:
         """The request's place in the rank's queue, as a share of the capacity. It is 0 if the rank had room."""
@@ -121,7 +144,15 @@ def has_like_neighbors(own: Work, partner: Work) -> bool:
     """
     has_like_misses = _is_at_most(own.attempt.prompt_rate, partner.attempt.prompt_rate)
     has_like_bodies = _is_at_most(own.attempt.body_rate, partner.attempt.body_rate)
-    return has_like_misses and has_like_bodies and has_like_prompt(own, partner)
+    return has_like_misses and has_like_bodies and has_like_prompt(own, partner) and not _is_colder(own, partner)
+
+
+def _is_colder(own: Work, partner: Work) -> bool:
+    """Whether the request had more to compute than its partner, only because its rank had not seen the prompt yet."""
+    if own.hit_rate is None or partner.hit_rate is None or own.has_lost_hits:
+        return False
+    own_misses, partner_misses = (round(each.request.size * (1 - (each.hit_rate or 0.0))) for each in (own, partner))
+    return not _is_at_most(own_misses, partner_misses)
 
 
 def has_like_prefill(own: Work, partner: Work) -> bool:

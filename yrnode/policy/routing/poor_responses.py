@@ -61,6 +61,8 @@ class _Verdict:
     compared_at: float = -math.inf
     is_suspected: bool = False
     difference: Difference | None = None
+    lost_hits: Difference | None = None
+    """The cause of a slow `difference`, if it is the prefix cache."""
     detail: str = ""
 
 
@@ -132,12 +134,19 @@ class PoorResponseFinder:
                 verdict.since = now
             return
         differences = [each for each in compare_responses(own, reference, is_concurrent=True) if each.flaw in flaws]
+        # Lost hits alone harm no client, but they explain a slow replica.
+        lost_hits = next((each for each in differences if each.flaw is Flaw.HITS), None)
+        differences = [each for each in differences if each is not lost_hits]
         verdict.is_suspected |= any(not difference.is_clear for difference in differences)
         for difference in differences:
             if difference.is_clear and self._is_own_flaw(difference.flaw, subject, equals.values()):
                 verdict.is_suspected = False
                 verdict.difference = difference
-                verdict.detail = difference.describe(f"on {next(iter(equals)) if len(equals) == 1 else 'the others'}")
+                verdict.lost_hits = lost_hits if difference.flaw.is_slowness else None
+                baseline = f"on {next(iter(equals)) if len(equals) == 1 else 'the others'}"
+                verdict.detail = "; ".join(
+                    each.describe(baseline) for each in (verdict.lost_hits, difference) if each
+                )
                 verdict.since = now
                 return
 
@@ -243,5 +252,6 @@ def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFind
         place = "" if first == group else f" at {first}"
         reaction = ", so the relay prefers the others" if avoided else ""
         reason = Reason.SLOW_REPLICA if is_slow else Reason.POOR_RESPONSES
-        cause = Cause(reason, f"has {flaw.value}{place}{reaction}", verdicts[first].detail, group)
+        explanation = f" because it has {Flaw.HITS.value}" if verdicts[first].lost_hits else ""
+        cause = Cause(reason, f"has {flaw.value}{place}{explanation}{reaction}", verdicts[first].detail, group)
         yield ReplicaFinding(group, cause, avoided)

@@ -19,6 +19,7 @@ from enum import Enum
 from itertools import islice, pairwise
 from statistics import mean, median
 
+from yrnode.model.cause import LOST_HITS
 from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
 from yrnode.policy.routing import like_requests
 from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
@@ -38,6 +39,8 @@ MIN_RECOVERED_PAIRS = 6
 MIN_TOKEN_DIFFERENCE_S = 0.01
 MIN_TIMED_TOKENS = 8
 SHORTER_FACTOR = 2.0
+MIN_HIT_RATE = 0.2
+"""A lower hit rate saves too little for its loss to matter."""
 _INTERRUPTED = ("reset", "stuck", "undelivered", "idle_timeout", "gateway_timeout")
 
 
@@ -47,13 +50,14 @@ class Flaw(Enum):
     EMPTY = "empty responses"
     TRUNCATED = "truncated responses"
     SHORTER = "much shorter responses"
+    HITS = LOST_HITS
     TTFT = "a slow first token (TTFT)"
     TPOT = "slow tokens (TPOT)"
     DURATION = "slow non-streamed responses"
 
     @property
     def is_slowness(self) -> bool:
-        return self in (Flaw.TTFT, Flaw.TPOT, Flaw.DURATION)
+        return self in (Flaw.HITS, Flaw.TTFT, Flaw.TPOT, Flaw.DURATION)
 
     def describe_figures(self, own: float, reference: float, reference_name: str) -> str:
         measure = _MEASURES[self]
@@ -66,7 +70,7 @@ class Difference:
 
     flaw: Flaw
     own: float
-    """A time or a length is the median of the pairs that were worse. Any other figure is a share of all pairs."""
+    """A time, a length or a hit rate is the median of the worse pairs. Any other figure is a share of all pairs."""
     reference: float
     worse: int
     pairs: int
@@ -186,11 +190,18 @@ def _list_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], max_
     measure = _MEASURES[flaw]
     seconds: set[int] = set()
     conversations: Counter[int] = Counter()
+    clients: Counter[str] = Counter()
 
     def is_independent(work: Work) -> bool:
         return not work.request.conversation or conversations[work.request.conversation] < measure.per_conversation
 
+    def may_be_due_to_client(work: Work, partner: Work) -> bool:
+        """A client can defeat every cache, as with a new salt for each request."""
+        return work.has_lost_hits and work.request.client != partner.request.client
+
     def is_fair(work: Work, partner: Work) -> bool:
+        if may_be_due_to_client(work, partner) and clients[work.request.client] >= measure.per_conversation:
+            return False
         return measure.is_like(work, partner) and is_independent(partner)
 
     fresh = (work for work in own if int(_get_moment(flaw, work)) not in seconds and is_independent(work))
@@ -199,6 +210,7 @@ def _list_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], max_
         if pair.is_worse or pair.is_better:
             seconds.add(int(_get_moment(flaw, work)))
             conversations.update((work.request.conversation, partner.request.conversation))
+            clients[work.request.client] += may_be_due_to_client(work, partner)
         yield pair
 
 
@@ -206,6 +218,9 @@ def _grade_pair(flaw: Flaw, work: Work, partner: Work) -> _Pair:
     measure = _MEASURES[flaw]
     own = measure.read(work) or 0.0
     reference = measure.read(partner) or 0.0
+    if flaw is Flaw.HITS:
+        is_worse = work.has_lost_hits and not partner.has_lost_hits and reference >= MIN_HIT_RATE
+        return _Pair(own, reference, is_worse, is_better=not work.has_lost_hits and own >= MIN_HIT_RATE)
     if flaw.is_slowness:
         load_ratio = (work.attempt.load + SMALL_BATCH) / (partner.attempt.load + SMALL_BATCH)
         is_worse = is_much_slower(flaw, own, reference, load_ratio)
@@ -271,6 +286,11 @@ def _read_duration(work: Work) -> float | None:
     return work.attempt.duration_s if _has_run(work) and not work.request.is_stream else None
 
 
+def _read_hit_rate(work: Work) -> float | None:
+    """Return it only for a prompt that its rank has partly seen before. Any other one also misses a healthy cache."""
+    return work.hit_rate if work.expected_hit_rate else None
+
+
 def _read_length(work: Work) -> float | None:
     return work.tokens if work.is_complete else None
 
@@ -300,6 +320,7 @@ _MEASURES = {
     Flaw.EMPTY: _Measure("empty:", _format_share, _read_emptiness, like_requests.has_like_limit, 2),
     Flaw.TRUNCATED: _Measure("truncated:", _format_share, _read_truncation, like_requests.has_like_prompt, 2),
     Flaw.SHORTER: _Measure("length", "{:.0f} tokens".format, _read_length, like_requests.has_like_limit, 1),
+    Flaw.HITS: _Measure("hit rate", _format_share, _read_hit_rate, like_requests.has_like_prompt, 3),
     Flaw.TTFT: _Measure("TTFT", _format_seconds, _read_ttft, like_requests.has_like_prefill, 7, MIN_DIFFERENCE_S),
     Flaw.TPOT: _Measure(
         "TPOT", _format_seconds, _read_tpot, like_requests.has_like_neighbors, 7, MIN_TOKEN_DIFFERENCE_S

@@ -34,6 +34,8 @@ STREAMING = "streaming"
 
 STALL_S = 30.0
 """An attempt of a stream may have stalled if it has had no event in this time."""
+OPENING_LENGTH = 2048
+"""A prompt's opening is so many of its first characters. They fill some blocks of a prefix cache."""
 
 
 @dataclass
@@ -71,6 +73,8 @@ class AttemptRecord:
     duration_s: float = 0.0
     events: int = 0
     """How many events of a stream the attempt has forwarded to the client."""
+    repeats_opening: bool = False
+    """Whether this instance of the rank has had a prompt with the same opening, such as a system prompt."""
 
     @property
     def prefill_group(self) -> str:

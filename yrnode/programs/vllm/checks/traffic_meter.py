@@ -15,7 +15,9 @@ _FIRST_TOKENS = b"vllm:time_to_first_token_seconds_bucket{"
 _GAPS = b"vllm:inter_token_latency_seconds_count{"
 _GAPS_S = b"vllm:inter_token_latency_seconds_sum{"
 _PROMPT_TOKENS = b"vllm:prompt_tokens_total{"
-_NAMES = (_FIRST_TOKENS, _GAPS, _GAPS_S, _PROMPT_TOKENS)
+_QUERIES = b"vllm:prefix_cache_queries_total{"
+_HITS = (b"vllm:prefix_cache_hits_total{", b"vllm:external_prefix_cache_hits_total{")
+_NAMES = (_FIRST_TOKENS, _GAPS, _GAPS_S, _PROMPT_TOKENS, _QUERIES, *_HITS)
 
 
 def parse_latencies(page: bytes, ranks: Sequence[int]) -> list[Flow]:
@@ -34,7 +36,8 @@ def _parse_engine(lines: list[bytes]) -> Flow:
     below = (0.0, *(cumulative[bound] for bound in bounds))
     buckets = {bound: cumulative[bound] - lower for bound, lower in zip(bounds, below, strict=False)}
     gaps = Flow(token_gaps=sum_values(lines, _GAPS), token_gaps_s=sum_values(lines, _GAPS_S), first_tokens=buckets)
-    return replace(gaps, prompt_tokens=sum_values(lines, _PROMPT_TOKENS))
+    cache = Flow(cache_queries=sum_values(lines, _QUERIES), cache_hits=sum(sum_values(lines, name) for name in _HITS))
+    return replace(gaps + cache, prompt_tokens=sum_values(lines, _PROMPT_TOKENS))
 
 
 class TrafficMeter:
