@@ -11,7 +11,8 @@ MAX_DETAIL_LENGTH = 300
 """The length limit of a cause's detail. Redact a text before you cut it, because half a secret is not recognized."""
 SURVIVES_KILL = "did not exit after SIGKILL"
 LOST_HITS = "lost its prefix cache hits"
-"""Two parts of messages, for which a cause gets its own advice."""
+LEFT_BY_DEAD_RANKS = "dead ranks have probably left"
+"""The parts of messages for which a cause gets its own advice."""
 
 
 class Reason(OpenEnum):

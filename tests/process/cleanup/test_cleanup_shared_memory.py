@@ -122,6 +122,7 @@ def test_only_a_file_that_no_process_maps_is_named_and_it_remains(
     monkeypatch.setattr(shared_memory, "list_shared_memory", lambda: (str(segment),))
     segment.write_bytes(bytes(2 << 20))
     with segment.open("r+b") as file, mmap.mmap(file.fileno(), 0):
-        assert shared_memory.describe_unused_memory() == ""
-    assert f"2 MiB that no process here maps: {segment.name}" in shared_memory.describe_unused_memory()
+        assert shared_memory.describe_unused_memory(4 << 20) == ""
+    assert f"2 MiB that no process here maps: {segment.name}" in shared_memory.describe_unused_memory(4 << 20)
+    assert shared_memory.describe_unused_memory(1 << 30) == "", "something else fills it"
     assert segment.exists()

@@ -13,6 +13,7 @@ _HOST_COMMANDS = (
     "systemctl",
     "npu-smi",
     "yrnode check",
+    "yrnode clean",
     "yrnode collect",
     "yrnode keys list",
     "yrnode status ",

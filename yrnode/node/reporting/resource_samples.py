@@ -162,7 +162,7 @@ def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse
         size = disk.f_blocks * disk.f_frsize
         # The search reads the memory maps of all processes.
         may_be_low = used >= (RULES[Resource.SHARED_MEMORY].threshold - HYSTERESIS) * size > 0
-        note = describe_unused_memory() if may_be_low else ""
+        note = describe_unused_memory(size) if may_be_low else ""
         yield ResourceUse(Resource.SHARED_MEMORY, used, size, "/dev/shm", note=note)  # noqa: S108
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from yrnode.model.text import shorten_names
+from yrnode.model.cause import LEFT_BY_DEAD_RANKS
 from yrnode.model.units import MB
 from yrnode.process import json_file, process_table
 from yrnode.process.log_rotation import get_used_bytes
@@ -24,6 +24,8 @@ from yrnode.process.shared_memory import (
 )
 
 LEFTOVERS_FILE = "leftover-memory.json"
+_NOTABLE_SHARE = 0.05
+_NAMED_FILES = 3
 _LOCK = threading.Lock()
 
 
@@ -65,19 +67,22 @@ def remove_instance_memory(
         return removed
 
 
-def describe_unused_memory() -> str:
-    """Name the largest files that engines have created and that no process maps, or return an empty string.
+def describe_unused_memory(total_bytes: int) -> str:
+    """Name the largest files that engines have created and that no process maps.
 
-    That is no proof that they may be removed: their users may run in another container.
+    The result is empty if they are only a small part of `total_bytes`, the size of /dev/shm. It is no proof that they
+    may be removed, because their users may run in another container.
     """
     paths = [path for path in list_shared_memory() if path.startswith(SHARED_MEMORY_PREFIXES)]
     mapped = {segment.path for segment in read_memory_users()[0]} if paths else ()
     sizes = {path: get_used_bytes(status) for path in paths if path not in mapped and (status := find_status(path))}
-    if (total := sum(sizes.values())) < MB:
+    unused_bytes = sum(sizes.values())
+    if unused_bytes <= _NOTABLE_SHARE * total_bytes:
         return ""
-    names = shorten_names([Path(path).name for path in sorted(sizes, key=lambda path: (-sizes[path], path))])
-    files = f"{total // MB} MiB that no process here maps: {names}"
-    return f"dead ranks have probably left {files} (see yrnode clean --dry-run)"
+    largest = sorted(sizes, key=lambda path: (-sizes[path], path))[:_NAMED_FILES]
+    names = ", ".join(Path(path).name for path in largest)
+    more = f" and {len(sizes) - len(largest)} more" if len(sizes) > len(largest) else ""
+    return f"{LEFT_BY_DEAD_RANKS} {unused_bytes // MB} MiB that no process here maps: {names}{more}"
 
 
 def read_memory_users() -> tuple[dict[SharedMemorySegment, int], int]:

@@ -60,10 +60,11 @@ def check_queue_memory(context: PreflightContext) -> list[Finding]:
     except OSError as e:
         return [Finding.not_applicable(SHM, e.strerror or str(e))]
     finding = evaluate_queue_memory(devices, disk.f_bavail * disk.f_frsize)
-    if_empty = evaluate_queue_memory(devices, disk.f_blocks * disk.f_frsize)
+    size = disk.f_blocks * disk.f_frsize
+    if_empty = evaluate_queue_memory(devices, size)
     if context.is_trial and finding.severity is not if_empty.severity:
         return [Finding.expected(SHM, finding.message, finding.needed)]
-    if finding.severity is Severity.WARNING and (unused := describe_unused_memory()):
+    if finding.severity is Severity.WARNING and (unused := describe_unused_memory(size)):
         return [replace(finding, advice=f"{unused}; remove those, or {finding.advice}")]
     return [finding]
 
