@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.cards import CardWriter
 from yrnode.explain.incidents import chinese, start_advice
-from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED, VARIANTS
-from yrnode.model.cause import Reason
+from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED, VARIANTS, find_variant
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
@@ -56,7 +56,8 @@ class ChineseCardWriter(CardWriter):
         node = cause["node"]
         component = cause["component"]
         place = f"{node} 上的 {component}" if node and component else component or (node and f"节点 {node}")
-        return "：".join(filter(None, (place, chinese.translate(cause["kind"]))))
+        variant = VARIANTS.get(find_variant(Cause(Reason(cause["kind"]), cause["message"], cause["detail"])))
+        return "：".join(filter(None, (place, variant.title_zh if variant else chinese.translate(cause["kind"]))))
 
     def _describe_pattern(self, pattern: PatternJson) -> str:
         return chinese.PATTERNS_ZH[pattern["neighbour"] or pattern["kind"]].format(value=pattern["value"])

@@ -10,12 +10,15 @@ from types import SimpleNamespace
 import pytest
 
 from tests.policy.incident_snapshots import add_health, cluster, fault, get_status, stopping
+from tests.policy.snapshots import RANKS, view
 from tests.support.waiting import until
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.incidents.low_resources import list_fullest_uses, mark_low
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
+from yrnode.model.facts import MountOutage
 from yrnode.model.incident import NodeTime, Problem
+from yrnode.model.lifecycle import ComponentState
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import NodeProblem
 from yrnode.node.problems import report_problems
@@ -158,3 +161,21 @@ def test_processes_that_survive_sigkill_are_one_problem_that_needs_a_reboot():
     status = get_status(add_health(cluster(stopping(fault("n1"))), "n1", problems=problems))
     assert [problem["kind"] for problem in status["problems"]] == ["leftovers"]
     assert status["incidents"][0]["advice"]["text"].startswith("action needed: reboot n1")
+
+
+@pytest.mark.parametrize(("error", "count"), [("Read-only file system", 1), ("Permission denied", 2)])
+def test_a_leftover_that_cannot_be_removed_from_a_reported_disk_is_no_further_problem(error, count):
+    disk = Problem(Cause(Reason.DISK_FULL, "run_dir is on a read-only file system", node="n1"), NodeTime("n1", 1.0))
+    cause = Cause(Reason.LEFTOVERS, f"cannot remove /run/a: {error}", "", "rank/serve/1", "n1")
+    s = add_health(cluster(), "n1", problems=(disk, Problem(cause, disk.since, ("serve",))))
+    assert len(get_status(s)["problems"]) == count
+
+
+@pytest.mark.parametrize("is_mount_silent", [False, True])
+def test_a_process_that_waits_for_a_silent_mount_needs_no_reboot(is_mount_silent):
+    rank = view(
+        RANKS[0], ComponentState.STOPPING, since=1.0, cause=Cause(Reason.LEFTOVERS, f"{SURVIVES_KILL}: pid 1")
+    )
+    outages = {"log_dir": MountOutage("log_dir", "/mnt", RANKS, 1.0)} if is_mount_silent else {}
+    problems = build_health(cluster(None, rank, mount_outages=outages)).problems
+    assert [problem.cause.reason for problem in problems] == ([] if is_mount_silent else [Reason.LEFTOVERS])
