@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from enum import Enum
-from pathlib import PurePath
 
 _ABSOLUTE_PATH = re.compile(r"(?<![^ '])/[^ ':;]+")
 
@@ -31,7 +30,8 @@ def is_failed_write(failure: str, directories: Collection[str]) -> bool:
     A write that names no path is one in the node's own directories. A denial without a path may be about anything.
     """
     error = find_write_error(failure) if directories else None
-    paths = [PurePath(path) for path in _ABSOLUTE_PATH.findall(failure)]
+    paths = _ABSOLUTE_PATH.findall(failure)
     if error is None or (error is WriteError.PERMISSION and not paths):
         return False
-    return all(any(path.is_relative_to(directory) for directory in directories) for path in paths)
+    prefixes = tuple(f"{directory.rstrip('/')}/" for directory in directories)
+    return all(f"{path}/".startswith(prefixes) for path in paths)
