@@ -31,9 +31,7 @@ class Reason(OpenEnum):
     OUT_OF_MEMORY = "out-of-memory"  # killed by the kernel; only in reports, no decision depends on it
     CHECK_FAILED = "check-failed"  # a check failed as often as its threshold allows
     HUNG = "hung"  # the process runs, but does no work
-    MODEL_COLLAPSED = (
-        "model-collapsed"  # `rank.answers` gets wrong answers to several kinds of probe, or from a cache
-    )
+    MODEL_COLLAPSED = "model-collapsed"  # `rank.answers` gets wrong answers to several probes, or from a cache
     ENGINE_FAULT = "engine-fault"  # an engine reports an exception and stays alive, or does not recover
     START_TIMEOUT = "start-timeout"  # not ready within the start timeout
     START_FAILED = "start-failed"  # exited before it was ready, or could not be launched
