@@ -86,6 +86,15 @@ def test_a_late_search_skips_the_next_instance(tmp_path, count):
     assert "".join(read_blocks_backwards(log, "i2")).split() == ["new"]
 
 
+@pytest.mark.parametrize(
+    "line", ["--- yrnode: disk full, 9 bytes dropped", "'--- yrnode: r instance i generation 2'"]
+)
+def test_only_a_header_ends_the_output_of_an_instance(tmp_path, line):
+    log = tmp_path / "log"
+    log.write_bytes(format_header("r", "i1", 1) + f"{line}\nRuntimeError: x\n".encode())
+    assert "RuntimeError: x" in "".join(read_blocks_backwards(log, "i1"))
+
+
 async def test_a_search_that_outlasts_the_stop_is_published_until_it_ends(monkeypatch):
     monkeypatch.setattr(cause_search, "RESTART_WAIT_S", 0.01)
     monkeypatch.setattr(cause_search, "CORRECTION_S", 0.01)

@@ -17,6 +17,8 @@ BLOCK_BYTES = 256 * 1024
 LATER_BLOCKS = 4
 """How much a later instance may have written when the log of the previous one is searched late."""
 HEADER_PREFIX = b"--- yrnode: "
+_HEADER = re.compile(HEADER_PREFIX + rb"\S+ instance \S+ generation \d+\n")
+"""It may follow the unfinished line of a killed process. A quoted one does not end its line."""
 COLOUR = re.compile(r"\x1b\[[\d;]*m")
 
 
@@ -62,8 +64,8 @@ def _skip_later_instances(blocks: Iterator[bytes], marker: bytes) -> Iterator[by
     own_at = end.rfind(marker)
     # In a short log without the instance's header, which a full disk may have lost, the others are earlier ones.
     is_known = own_at >= 0 or len(last) == LATER_BLOCKS
-    if is_known and (later_at := end.find(HEADER_PREFIX, max(own_at, 0))) >= 0:
-        last = [end[max(0, at - BLOCK_BYTES) : at] for at in range(later_at, 0, -BLOCK_BYTES)]
+    if is_known and (later := _HEADER.search(end, max(own_at, 0))):
+        last = [end[max(0, at - BLOCK_BYTES) : at] for at in range(later.start(), 0, -BLOCK_BYTES)]
     yield from last
     yield from blocks
 
