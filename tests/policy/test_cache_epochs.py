@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from tests.policy.snapshots import record
-from tests.policy.test_policy_collapses import Replicas
+from tests.policy.test_policy_collapses import ROUTER_NODE, Replicas
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.group import GroupOperation, GroupState
 from yrnode.policy.group.decision import decide_action
-from yrnode.policy.ranks.cache_epochs import choose_epochs
+from yrnode.policy.ranks.cache_epochs import choose_epochs, keep_collapse
 
 
 def create_replicas(names="a1 a2", **models):
@@ -60,6 +60,7 @@ def test_a_group_without_a_store_changes_no_keys():
     [
         ("pass a1", {"a1": "a1/1", "a2": "a1/1"}),
         ("forget a1", {"a1": "a1/1, only a1", "a2": "a1/1"}),
+        ("pause a1", {"a1": "a1/1, only a1", "a2": "a1/1"}),
         ("stop a1", {"a1": "a1/1, only a1", "a2": "a1/1"}),
         ("remove a1", {"a2": "a1/1"}),
         ("stop a1; remove a1; lose a1", {"a2": "a1/1"}),
@@ -106,3 +107,15 @@ def test_a_collapse_is_written_before_the_restart_and_counts_before_it_is_writte
     write = decide_action(snapshot.groups["a1"], snapshot)
     assert write.operation is GroupOperation.RECORD_COLLAPSE
     assert write.record.order > earlier.order, "an old backup of etcd must not replace it"
+
+
+def test_a_restart_by_another_node_keeps_a_collapse_that_is_only_published():
+    replicas = create_replicas()
+    earlier = replicas.records["a1"]
+    replicas.run("collapse a1")
+    replicas.cluster = replace(replicas.cluster, records={"a1": StoredRecord(earlier, 7)})
+    snapshot = replicas.take_snapshot(ROUTER_NODE)
+    following = earlier.begin_next_generation(GroupState.STOPPING, Cause(Reason.EXITED, "restarts"))
+    kept = keep_collapse("a1", earlier, following, snapshot)
+    assert (kept.generation, kept.collapsed_generation) == (2, 1)
+    assert kept.spoiled_blocks == replicas.records["a1"].spoiled_blocks

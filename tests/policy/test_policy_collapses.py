@@ -83,6 +83,12 @@ class Replicas:
         self.known[name] = {}
         self._reset_probes(name)
 
+    def _pause(self, name: str) -> None:
+        """Discard the results, as the daemon does after a pause."""
+        rank = self.ranks[name]
+        history = CheckHistory(passed=rank.checks["answers"].passed)
+        self.ranks[name] = replace(rank, checks={**rank.checks, "answers": history})
+
     def _reset_probes(self, name: str) -> None:
         rank = self.ranks[name]
         self.ranks[name] = replace(

@@ -360,9 +360,12 @@ async def test_wrong_cache_hits_complete_a_requested_round_also_when_the_hits_en
         assert (measurements["collapsed"], measurements["requested_at"]) == (True, request)
 
 
-async def test_a_replica_whose_cache_hits_are_wrong_too_does_not_pass_the_requested_round(lab):
+@pytest.mark.parametrize("block", [16, 2048])
+async def test_a_replica_whose_cache_hits_are_wrong_too_does_not_pass_the_requested_round(lab, block):
+    lab.block = block
     lab.calibrate()
-    await lab.run(check := lab.create(idle_s=10**6), 2)
+    await lab.run(check := lab.create(), 40)
+    check.params["idle_s"] = 10**6
     lab.spoil = lambda _, prompt, is_repeated: is_repeated and "Nothing" in prompt
     lab.context.get_shared(RankContext).find_probe_request = lambda _: 7.0
     assert (await lab.run(check)).measurements["collapsed"]

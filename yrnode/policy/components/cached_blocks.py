@@ -18,6 +18,7 @@ from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import find_cache
 from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
+from yrnode.policy.ranks.cache_epochs import keep_collapse
 
 MAX_KINDS = 16
 """The limit for one record."""
@@ -142,7 +143,7 @@ def record_left_blocks(update: WriteRecords, facts: Facts) -> WriteRecords:
         if has_run and (last := _get_running_kind(name, old, facts)):
             kinds = _limit_kinds(_add_kind(kinds, last), facts)
         kept = tuple(kind for kind in kinds if kind.cache_generation or not empties_other_store)
-        records[name] = replace(records[name], left_blocks=kept)
+        records[name] = keep_collapse(name, old, replace(records[name], left_blocks=kept), facts)
     return replace(update, record=records.pop(update.name), coupled_records=records)
 
 

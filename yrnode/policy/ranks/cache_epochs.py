@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from yrnode.model.blocks import SpoiledBlocks
+from yrnode.model.check_result import CheckStatus
 from yrnode.model.derived import derive_once
 from yrnode.model.facts import Facts
 from yrnode.model.group import GroupRecord, GroupState
@@ -34,6 +35,15 @@ def update_record(name: str, record: GroupRecord, facts: Facts) -> GroupRecord:
     # No node restores the record of a removed group if etcd loses its data.
     inherited = (each for each in _list_of_removed_groups(facts) if each.may_affect(key_name))
     return replace(record, spoiled_blocks=_keep_latest((*_list_spoiled(name, record, facts), *inherited)))
+
+
+def keep_collapse(name: str, old: GroupRecord, new: GroupRecord, facts: Facts) -> GroupRecord:
+    """Add a collapse to the record that follows `old`, if the node that has found it has not written it yet."""
+    if name not in list_failing_groups(facts):
+        return new
+    known = _add_collapse(name, old, facts)
+    new = replace(new, collapsed_generation=known.collapsed_generation, collapsed_node=known.collapsed_node)
+    return replace(new, spoiled_blocks=known.spoiled_blocks)
 
 
 def choose_epochs(groups: Iterable[str], facts: Facts) -> dict[str, str]:
@@ -60,9 +70,10 @@ def _get_key_name(name: str, facts: Facts) -> str | None:
 
 
 def _is_over(name: str, facts: Facts) -> bool:
-    """Whether the group runs and passes its probes again. A new daemon has no results at first."""
+    """Whether the group runs and passes its probes again. A new or paused daemon has no results at first."""
     group = facts.groups[name]
-    has_passed = all(rank.checks[ANSWERS_CHECK].passed for rank in list_probed_ranks(group, facts))
+    results = (rank.get_result(ANSWERS_CHECK) for rank in list_probed_ranks(group, facts))
+    has_passed = all(result.status is CheckStatus.OK for result in results)
     is_running = group.record.state is GroupState.RUNNING
     return is_running and has_passed and name not in list_failing_groups(facts)
 

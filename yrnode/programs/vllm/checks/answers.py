@@ -200,8 +200,9 @@ class AnswersCheck(ProbingCheck):
         """
         if (recall := self._recalls.get(kind)) is None:
             return True
-        # The group's restart may wait for the next result of a broken kind, however long its prompt is.
-        period_s = 0.0 if kind in self._broken else self.params["idle_s"]
+        # A restart may wait for a requested round, however long its prompts are.
+        is_requested = self._attempted_request > self._completed_request
+        period_s = 0.0 if is_requested else self.params["idle_s"]
         is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), period_s)
         return is_due and not (self._first_rounds_left and recall.length.is_long)
 
