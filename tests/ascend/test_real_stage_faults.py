@@ -3,6 +3,7 @@
 import pytest
 
 from tests.ascend.real_stages import assert_that_foreign_blocks_give_a_wrong_response, running_stages
+from tests.support.ascend import RUNS_AHEAD_ENV
 from tests.support.relay import open_client
 from tests.support.stage_faults import API_SERVER, ENGINE, TOKENS, Load, StageFaults
 from tests.support.text_client import TextClient
@@ -16,7 +17,7 @@ LOAD = Load(clients=10, stream_s=3, expect_text=lambda _: "a" * TOKENS)
 async def test_cancels_and_kills_lose_no_stream_and_no_block(lab, tmp_path):
     (tmp_path / "transfer").write_text(f"sleep {TRANSFER_S}")
     (tmp_path / "prompt").write_text("raise")
-    with running_stages(lab, tmp_path, has_store=True, step_s=0.04) as node:
+    with running_stages(lab, tmp_path, has_store=True, step_s=0.04, env=RUNS_AHEAD_ENV) as node:
         async with open_client() as http:
             faults = StageFaults(node, TextClient(http, node.url), LOAD)
             # The engine outlives its API server for a moment, and goes on copying.

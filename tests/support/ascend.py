@@ -23,6 +23,8 @@ WITHOUT_BACKEND = "0.18.0"
 """This release has no yuanrong backend."""
 RANK_ENV = {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
 """Keeps a rank from trying to reach the internet."""
+RUNS_AHEAD_ENV = {"ASCEND_LAB_RUNS_AHEAD": "1"}
+"""The worker launches a step while its device still computes the previous one."""
 STANDBY_ENV = {
     "OMP_NUM_THREADS": "1",
     "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True",

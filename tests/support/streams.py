@@ -47,12 +47,17 @@ def _take_text(event):
     return next((delta.pop(name) for name in _DELTA_TEXTS if name in delta), None)
 
 
-async def read_any_stream(http, url, path, body):
+async def read_any_stream(http, url, path, body, on_event=lambda count: None):
     if path in (TEXT, CHAT):
-        return await read_stream(http, url, body)
+        return await read_stream(http, url, body, on_event)
+    events = []
     async with http.post(url + path, json={**body, "stream": True}) as response:
         assert response.status == 200, await response.text()
-        return join_events([json.loads(line[5:]) async for line in response.content if line.startswith(b"data: {")])
+        async for line in response.content:
+            if line.startswith(b"data: {"):
+                events.append(json.loads(line[5:]))
+                on_event(len(events))
+    return join_events(events)
 
 
 async def cut_everywhere(url, cases, at_once=4, step=1):
