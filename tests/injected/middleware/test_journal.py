@@ -47,6 +47,13 @@ def join_marks(found):
     return b"".join(b"," + mark for mark in found)
 
 
+def test_an_event_that_is_serialized_in_another_way_gets_the_same_id():
+    """vllm-ascend 0.23 does that to the last step if it has arguments of a tool call, as is usual with MTP."""
+    values = journal.RandomValues([['"id":"a"', '"created":1']])
+    assert values.translate(b'{"id":"b","created":2}')[0] == b'{"id":"a","created":1}'
+    assert values.translate(b'{"id": "b", "created": 2}')[0] == b'{"id": "a", "created": 1}'
+
+
 def test_each_random_value_keeps_the_form_in_which_the_client_got_it():
     def describe(name, at):
         return {"item_id": f"{name}{at // 2}", "earlier": [{"id": f"{name}{number}"} for number in range(at // 2)]}

@@ -31,6 +31,11 @@ _STORE_VARIABLE = "VLLM_ENABLE_RESPONSES_API_STORE"
 _DIFFERS = "the rank turns the same tokens into another answer"
 
 
+def _get_value(field: bytes) -> bytes:
+    """Return the value of a JSON field. vllm-ascend rewrites some events, with a space after each colon."""
+    return field.partition(b":")[2].lstrip()
+
+
 class RandomValues:
     """Replaces the IDs, signatures and times of a resumed stream with those that the client already has.
 
@@ -41,7 +46,7 @@ class RandomValues:
         self.unmarked: list[str] = []
         """The JSON fields with new random values, which the next mark must record."""
         text = ",".join(item for mark in earlier for item in mark if isinstance(item, str))
-        values = (field.partition(b":")[2] for field in _RANDOM_FIELD.findall(text.encode()))
+        values = (_get_value(field) for field in _RANDOM_FIELD.findall(text.encode()))
         self._earlier = iter(dict.fromkeys(values))
         self._for_client: dict[bytes, bytes] = {}
         self._last_span = self._last_span_for_client = self._last_span_without_values = b""
@@ -67,13 +72,13 @@ class RandomValues:
         self._last_span_without_values = _RANDOM_FIELD.sub(b"", span)
 
     def _translate_field(self, field: bytes) -> bytes:
-        key, _, value = field.partition(b":")
+        value = _get_value(field)
         if value not in self._for_client:
             earlier = next(self._earlier, None)
             self._for_client[value] = earlier or value
             if earlier is None:
                 self.unmarked.append(field.decode())
-        return b"%s:%s" % (key, self._for_client[value])
+        return field.removesuffix(value) + self._for_client[value]
 
 
 class StreamJournal:
