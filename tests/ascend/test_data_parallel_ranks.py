@@ -7,7 +7,6 @@ import urllib.request
 import pytest
 
 from tests.support import netns
-from tests.support.ascend import RUNS_AHEAD_ENV
 from tests.support.ascend_cluster import (
     MODEL,
     RANK_PORT,
@@ -37,7 +36,7 @@ def cluster(lab, faults):
     args = {"max-num-seqs": 2, "additional-config": {"enable_balance_scheduling": True}}
     group = build_group(lab, {"n0": 1, "n1": 1}, model="moe", args=args | {"distributed-executor-backend": "mp"})
     env = {"VLLM_ASCEND_BALANCE_SCHEDULING": "1", "ASCEND_LAB_STEP_SECONDS": str(STEP_S), "ASCEND_LAB_FAULTS": faults}
-    with running(build_cluster_file(lab, {"serve": group}, env=env | RUNS_AHEAD_ENV, checks=CHECKS), 2) as started:
+    with running(build_cluster_file(lab, {"serve": group}, env=env, checks=CHECKS), 2) as started:
         yield started
         # The failure of a test does not reach a fixture.
         print_logs(started)
