@@ -170,4 +170,6 @@ def test_questions_about_one_long_text_have_the_same_opening(build):
     opening = hash_opening(build(text, "Why?"))
     assert hash_opening(build(text, "How?")) == opening != 0
     assert hash_opening(build(f"1{text}", "Why?")) != opening != hash_opening(build(text, "Why?"), "salt")
+    for other in ({"cache_salt": "tenant"}, {"tools": [{"name": "read"}]}):
+        assert hash_opening(build(text, "Why?") | other) != opening
     assert hash_opening(build(text[:1000], "Why?")) == 0

@@ -42,8 +42,15 @@ def hash_opening(fields: Mapping[str, Any], salt: str = "") -> int:
     for text in [prompt] if isinstance(prompt, str) else _list_beginning(fields):
         opening += text[: OPENING_LENGTH - len(opening)]
         if len(opening) == OPENING_LENGTH:
-            return zlib.crc32((salt + opening).encode(errors="replace"))
+            return zlib.crc32((_identify_start(fields, salt) + opening).encode(errors="replace"))
     return 0
+
+
+def _identify_start(fields: Mapping[str, Any], salt: str) -> str:
+    """Return what precedes the opening in the rank's blocks. Tools are only counted, because parsing them is slow."""
+    own_salt, tools = fields.get("cache_salt"), fields.get("tools")
+    tool_count = len(tools) if isinstance(tools, ARRAY) else 0
+    return f"{salt or (own_salt if isinstance(own_salt, str) else '')} {tool_count} "
 
 
 def is_later_turn(fields: Mapping[str, Any]) -> bool:

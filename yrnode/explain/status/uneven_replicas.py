@@ -67,9 +67,8 @@ def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None
     if not _has_lost_hits(own, timed[other]):
         return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", detail, name)
     hits = Flaw.HITS.describe_figures(own.hit_rate or 0.0, timed[other].hit_rate or 0.0, f"on {other}")
-    return Cause(
-        Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value} because it has {Flaw.HITS.value}", f"{hits}; {detail}", name
-    )
+    # The metrics do not show whether its prompts could have had hits.
+    return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", f"{hits}; {detail}", name)
 
 
 def _has_lost_hits(own: Flow, other: Flow) -> bool:
