@@ -126,3 +126,6 @@ def test_only_a_file_that_no_process_maps_is_named_and_it_remains(
     assert f"2 MiB that no process here maps: {segment.name}" in shared_memory.describe_unused_memory(4 << 20)
     assert shared_memory.describe_unused_memory(1 << 30) == "", "something else fills it"
     assert segment.exists()
+    monkeypatch.setattr(shared_memory, "read_memory_users", lambda: ({}, 1))
+    monkeypatch.setattr(os, "geteuid", lambda: segment.stat().st_uid + 1)
+    assert shared_memory.describe_unused_memory(4 << 20) == "", "its owner's processes cannot be examined"

@@ -5,6 +5,7 @@ Until then it is listed in `run_dir/leftover-memory.json`, because the record of
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterable
 from pathlib import Path
@@ -74,8 +75,12 @@ def describe_unused_memory(total_bytes: int) -> str:
     may be removed, because their users may run in another container.
     """
     paths = [path for path in list_shared_memory() if path.startswith(SHARED_MEMORY_PREFIXES)]
-    mapped = {segment.path for segment in read_memory_users()[0]} if paths else ()
-    sizes = {path: get_used_bytes(status) for path in paths if path not in mapped and (status := find_status(path))}
+    users, hidden_ticks = read_memory_users() if paths else ({}, -1)
+    mapped = {segment.path for segment in users}
+    unmapped = {path: status for path in paths if path not in mapped and (status := find_status(path))}
+    # The maps of another user's processes may be unreadable.
+    certain = (path for path, status in unmapped.items() if hidden_ticks < 0 or status.st_uid == os.geteuid())
+    sizes = {path: get_used_bytes(unmapped[path]) for path in certain}
     unused_bytes = sum(sizes.values())
     if unused_bytes <= _NOTABLE_SHARE * total_bytes:
         return ""
