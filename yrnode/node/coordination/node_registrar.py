@@ -41,6 +41,7 @@ from yrnode.store.keys import ClusterKeys
 from yrnode.store.lease import PersistentLease
 from yrnode.store.operations import Compare, Delete, KeyValue, Op, Put, mod_is
 from yrnode.telemetry.events import EventLog
+from yrnode.util.loop_monitor import get_monitor
 from yrnode.util.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
@@ -208,7 +209,10 @@ class NodeRegistrar:
             return
         self._written = registration
         if self._key_lease not in (0, lease):
-            message = f"etcd did not renew it within {LEASE_TTL_S} s; the node is registered again"
+            why = f"etcd did not renew it within {LEASE_TTL_S} s"
+            if stalled_s := get_monitor().get_stalled_s(time.monotonic() - LEASE_TTL_S):
+                why = f"yrnode stalled for {stalled_s:.0f} s"
+            message = f"{why}; the node is registered again"
             self.events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))
         self._create_revision = kv.create_revision if kv else result.store_version
         self._key_lease = lease
