@@ -43,6 +43,7 @@ class CauseSearch:
         self.explaining_exit: asyncio.Task[None] | None = None
         self._exit_cause: Future[Cause] | None = None
         """The search after the exit of the present instance, until its result is recorded or the stop begins."""
+        self._late_searches = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
     def _has_outage(self) -> bool:
@@ -112,6 +113,7 @@ class CauseSearch:
         if not self._state.components[self._name].spec.group:
             return
         if not await wait_for_task(completing, 0.0 if self._has_outage() else RESTART_WAIT_S):
+            self._late_searches += 1
             self._state.late_searches |= {self._name}
             self._start_task("log", partial(self._end_late_search, completing))
 
@@ -121,7 +123,9 @@ class CauseSearch:
             await asyncio.wait([completing])
             await asyncio.sleep(CORRECTION_S)
         finally:
-            self._state.late_searches -= {self._name}
+            self._late_searches -= 1
+            if not self._late_searches:
+                self._state.late_searches -= {self._name}
             self._state.wake.set()
 
     async def close(self) -> None:
