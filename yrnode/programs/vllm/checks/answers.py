@@ -75,6 +75,7 @@ class AnswersCheck(ProbingCheck):
         self._first_rounds_left = FIRST_ROUND_ATTEMPTS
         self._is_answering = True
         self._attempted_request = self._completed_request = -math.inf
+        self._is_requested_round = False
         self._was_right = False
         """This instance has given a right answer. The calibration may be that of another one."""
 
@@ -140,6 +141,7 @@ class AnswersCheck(ProbingCheck):
         """Return the kinds of which a probe is due. `request`: of `find_probe_request`."""
         calibrations = self._get_calibrations()
         now = self.get_time()
+        self._is_requested_round = False
         if self._first_rounds_left:
             return self._begin_instance()
         calibrated = self._list_calibrated()
@@ -148,6 +150,7 @@ class AnswersCheck(ProbingCheck):
             # An uncalibrated kind of the cache may be wrong at any time, and would only prolong the round.
             requested = [kind for kind in in_use if kind in _MODEL_KINDS or kind in _CACHE_KINDS & {*calibrated}]
             if self._has_collapsed or len(_MODEL_KINDS.intersection(requested)) >= COLLAPSE_KINDS:
+                self._is_requested_round = True
                 return requested
         may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
         if may_calibrate and self._list_open() and self._has_room(subject):
@@ -201,8 +204,7 @@ class AnswersCheck(ProbingCheck):
         if (recall := self._recalls.get(kind)) is None:
             return True
         # A restart may wait for a requested round, however long its prompts are.
-        is_requested = self._attempted_request > self._completed_request
-        period_s = 0.0 if is_requested else self.params["idle_s"]
+        period_s = 0.0 if self._is_requested_round else self.params["idle_s"]
         is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), period_s)
         return is_due and not (self._first_rounds_left and recall.length.is_long)
 
