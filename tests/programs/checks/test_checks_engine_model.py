@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from tests.programs.checks.engine_model import ROUTER_PERIOD_S, EngineModel, Request
+from tests.programs.checks.engine_model import ROUTER_PERIOD_S, TICKS_PER_S, EngineModel, Request
 
 SEEDS = (*range(20), 43, 45)
 """The last two have a long pause between tests, and a router's test that is held back for long."""
@@ -47,6 +47,7 @@ def test_answered_tests_do_not_hide_stuck_clients(engine):
         assert engine.activity.get_requests_stalled_s(engine.now) >= true_s - ROUTER_PERIOD_S - SAMPLE_S
 
     engine.run(60, tests_per_s=0.5, check=check)
+    assert engine.activity.are_only_tests_answered(engine.now)
 
 
 def test_withdrawn_tests_do_not_hide_a_hang(engine):
@@ -66,3 +67,19 @@ def test_tests_that_wait_behind_slow_steps_explain_none_of_them(engine, work):
 
     engine.run(90, tests_per_s=0.3, check=check)
     assert not engine.true["test", "tokens"]
+
+
+def test_clients_that_have_just_missed_a_slow_step_of_tests_are_not_stuck(engine):
+    step_s = engine.random.randint(6, 9)
+    engine.step_ticks = step_s * TICKS_PER_S
+
+    def check():
+        assert not engine.activity.are_only_tests_answered(engine.now)
+
+    for _ in range(5):
+        engine.stuck = 4
+        engine.run(step_s, tests_per_s=0.5, check=check)
+        engine.stuck = 0
+        engine.queue += [Request("client", 64, 2) for _ in range(4)]
+        engine.run(3 * step_s, tests_per_s=0.5, check=check)
+    assert engine.true["test", "tokens"] > 0 < engine.true["client", "tokens"]

@@ -98,9 +98,12 @@ class EngineActivity:
     engine_error_at: float = -math.inf
     _demand_since: float = math.inf
     _clients_since: float = math.inf
+    _tests_since: float = math.inf
     _backlog_since: float = math.inf
     _read_at: float = math.inf
     _step_s: float = 0.0
+    _slowest_step_s: float = 0.0
+    """The longest time in which tests have waited too, since the engine has last worked for clients."""
     _unexplained_at: float = -math.inf
     """When the counters last rose by more than the answered tests explain."""
     _presumed_work_at: float = -math.inf
@@ -134,17 +137,24 @@ class EngineActivity:
 
     def are_requests_stuck(self, now: float) -> bool:
         """Whether requests of clients wait while later ones are answered."""
-        return self.overtaken.waited_s >= self.stall_threshold_s or self._are_only_tests_answered(now)
+        return self.overtaken.waited_s >= self.stall_threshold_s or self.are_only_tests_answered(now)
 
-    def _are_only_tests_answered(self, now: float) -> bool:
-        stalled_s = self.get_stalled_s(now)
-        stuck_s = self.get_requests_stalled_s(now)
-        return stalled_s < self.stall_threshold_s <= stuck_s or stuck_s - stalled_s >= self.stall_threshold_s
+    def are_only_tests_answered(self, now: float) -> bool:
+        """Whether tests are still answered after the requests of clients have waited for a stall threshold.
+
+        Slow steps do not show that: a request may have just missed one, and has its first token after the next.
+        """
+        overtaken_s = self.get_requests_stalled_s(now) - self.get_stalled_s(now)
+        steps_s = STEP_FACTOR * min(self._slowest_step_s, self.stall_threshold_s)
+        return overtaken_s >= self.stall_threshold_s + steps_s
 
     def record_answer(self, now: float) -> None:
         """Record that a test request has got a valid response."""
         if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
+        is_same_wait = self.get_requests_stalled_s(now) > stalled_s
+        step_s = min(stalled_s, now - self._tests_since)
+        self._slowest_step_s = max(self._slowest_step_s if is_same_wait else 0.0, step_s)
         self.worked_at = self.stepped_at = now
         self.missed_canaries = 0
         self._has_missed_alone = False
@@ -195,6 +205,7 @@ class EngineActivity:
         may_have_backlog = min(most, unfinished) >= BACKLOG_REQUESTS
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
         self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
+        self._tests_since = self._update_period(self._tests_since, tests > 0, tests > 0, now)
         self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
         still_waiting = min(self.client_requests, most)
         self.client_requests = max(0, still_waiting, in_flight - tests)
@@ -225,7 +236,7 @@ class EngineActivity:
             self.engine_error_at = now
         if (rise - shares.tests).has_output:
             self._unexplained_at = now
-        self._record_output(shares, were_stuck=self._are_only_tests_answered(previous_at))
+        self._record_output(shares, were_stuck=self.are_only_tests_answered(previous_at))
         if sample.has_computed_since(before):
             self._step_s = self.get_stalled_s(now) if sample.running else 0.0
             self.record_answer(now)

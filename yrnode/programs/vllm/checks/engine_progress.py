@@ -283,7 +283,7 @@ class EngineProgressCheck(RankCheck):
         source = " or ".join(self.params.get("kv_sources", ()))
         waited_s = activity.overtaken.waited_s
         advice = f"; check the KV transfer from group {source}" if source else ""
-        if stuck_s >= threshold_s:
+        if activity.are_only_tests_answered(now):
             detail = f"requests stuck for {max(stuck_s, waited_s):.0f} s ({requests}), but canaries are answered"
             facts["requests_stalled_s"] = stuck_s
             return fail(detail + advice, **facts)
