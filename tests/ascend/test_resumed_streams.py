@@ -35,10 +35,10 @@ def faults(tmp_path_factory):
 def node(lab, faults):
     env = RANK_ENV | lab.quick_env | RECITING_ENV | RUNS_AHEAD_ENV | {"ASCEND_LAB_FAULTS": faults}
     args = recited.PARSERS | {"distributed-executor-backend": "mp"}
-    if lab.release == "0.18.0":
-        # Its parsers lose text of an unbroken stream too, if a busy API server takes two steps at once.
+    if lab.release < "0.24":
+        # Its parsers lose or misplace text of an unbroken stream too, if a busy API server takes two steps at once.
         env["ASCEND_LAB_STEP_SECONDS"] = "0.2"
-    if lab.release == NEWEST:
+    if lab.release > "0.35":
         # With a stop string, the parsers of 0.23 divide an unbroken stream differently for each size of a step.
         args |= MTP
     group = build_group(lab, {}, args=args, env=env)
