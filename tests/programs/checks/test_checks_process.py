@@ -222,6 +222,7 @@ async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path
             os.killpg(server.pid, signal.SIGKILL)
 
 
-async def test_a_rank_without_titled_processes_has_an_unknown_result() -> None:
-    check = EngineProcessesCheck(CheckSpec("processes", period_s=1.0, timeout_s=1.0), create_context())
+async def test_a_rank_without_titled_processes_has_an_unknown_result(tmp_path) -> None:
+    spec = CheckSpec("processes", period_s=1.0, timeout_s=1.0, params={"log_file": str(tmp_path / "log")})
+    check = EngineProcessesCheck(spec, create_context())
     assert (await check.probe(CheckSubject("rank/serve/0", "i1", os.getpid()))).status is UNKNOWN

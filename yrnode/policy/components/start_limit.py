@@ -16,6 +16,7 @@ from dataclasses import replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.cluster import ClusterState
+from yrnode.model.derived import derive_once
 from yrnode.model.facts import ComponentView, Facts, GroupView, LastProgress
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import DAY_S
@@ -50,6 +51,12 @@ def add_progress(component: ComponentView, now: float) -> LastProgress:
 
 def get_local_progress_end(group: GroupView, facts: Facts) -> float:
     """Return until when the group's start counts as progressing on this node."""
+    return _find_local_progress_end(facts, group.name)
+
+
+@derive_once
+def _find_local_progress_end(facts: Facts, name: str) -> float:
+    group = facts.groups[name]
     members = (member for member in facts.list_members(group) if member.generation == group.record.generation)
     progresses = filter(None, (member.last_progress for member in members))
     return max((last.at + last.patience_s for last in progresses), default=-math.inf)
