@@ -66,6 +66,22 @@ async def test_a_failed_transfer_turns_nothing_off(tmp_path, monkeypatch, path, 
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize(("joined", "detail"), [(16, "test stream was resumed"), (1000, "has a single event")])
+async def test_a_stream_whose_steps_are_joined_is_repeated_with_more_tokens(tmp_path, monkeypatch, joined, detail):
+    async def rank(request):
+        body = await request.json()
+        if request.path == TEXT and body["max_tokens"] <= joined:
+            return web.Response(body=marks.format_mark(marks.BEGIN, b"blue") + marks.format_mark(marks.END))
+        return web.Response(body=answer_request(request.path, body, "abcdef"))
+
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+    async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
+        check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)
+        result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
+    assert result.detail.endswith(detail)
+    assert list(tmp_path.iterdir()) == []
+
+
 @pytest.mark.parametrize("status", [400, 500])
 async def test_an_error_has_the_words_of_the_rank(tmp_path, status):
     async def rank(_):

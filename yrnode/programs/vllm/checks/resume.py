@@ -28,6 +28,8 @@ from yrnode.util.timing import run_with_timeout
 
 TOKENS = 16
 """More than one step of speculative decoding has."""
+LENGTHS = (TOKENS, 3 * TOKENS, 6 * TOKENS)
+"""A busy API server joins steps, so a stream of one event is repeated with more tokens."""
 ATTEMPTS = 3
 _AGENT_APIS = (marks.MESSAGES, marks.RESPONSES)
 
@@ -124,16 +126,18 @@ class ResumeCheck(PromptCheck):
         The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently.
         """
         text = completion.create_short_prompt().text
-        status, body = await self._request_stream(subject, text, b"")
-        if 400 <= status < 500 or status == 501:
-            return not_tested(f"it rejects the test stream ({self._describe_answer(status, body)})")
-        found = _find_marks(str(body))
-        steps = _take_first_half(found)
-        if marks.END not in found:
-            raise _NoProof(f"the test stream is missing its markers ({self._describe_answer(status, body)})")
-        if not steps:
+        for tokens in LENGTHS:
+            status, body = await self._request_stream(subject, text, tokens, b"")
+            if 400 <= status < 500 or status == 501:
+                return not_tested(f"it rejects the test stream ({self._describe_answer(status, body)})")
+            found = _find_marks(str(body))
+            if marks.END not in found:
+                raise _NoProof(f"the test stream is missing its markers ({self._describe_answer(status, body)})")
+            if steps := _take_first_half(found):
+                break
+        else:
             return not_tested("the test stream has a single event")
-        status, body = await self._request_stream(subject, text, steps)
+        status, body = await self._request_stream(subject, text, tokens, steps)
         if marks.END not in _find_marks(str(body)):
             raise _NoProof(f"the test stream did not continue ({self._describe_answer(status, body)})")
         return ok("an interrupted test stream was resumed")
@@ -145,7 +149,7 @@ class ResumeCheck(PromptCheck):
         """
         return "HTTP 200" if status == 200 else self.context.redact(completion.describe_response(status, body))
 
-    async def _request_stream(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, Any]:
+    async def _request_stream(self, subject: CheckSubject, text: str, tokens: int, steps: bytes) -> tuple[int, Any]:
         http = self.context.http
         prompt = completion.Prompt(text, {marks.ARGUMENTS: marks.create_ticket(steps)})
         if self._needs_handshake:
@@ -153,7 +157,7 @@ class ResumeCheck(PromptCheck):
                 raise handshake.NotTested("no prefill rank is ready")
             prefill = servers[0].with_default_key(self.server)
             prompt = await handshake.prefill_prompt(http, prefill, self.spec.timeout_s / 4, prompt)
-        fields = {"max_tokens": TOKENS, **prompt.fields, "stream": True, "ignore_eos": True}
+        fields = {"max_tokens": tokens, **prompt.fields, "stream": True, "ignore_eos": True}
         return await self._send(subject, COMPLETION.path, {**COMPLETION.build_fields(text), **fields})
 
     async def _send(self, subject: CheckSubject, path: str, fields: dict[str, Any]) -> tuple[int, Any]:
