@@ -19,6 +19,7 @@ from yrnode.features.requests import command, log_search
 from yrnode.features.requests.log_search import RequestQuery, join_summaries, search_log
 from yrnode.features.requests.request_parser import convert_request, parse_request
 from yrnode.model.request_summary import LoggedRequest
+from yrnode.process import access_log_reader
 from yrnode.process.access_log_reader import MAX_LINE_BYTES, parse_line
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
@@ -133,6 +134,53 @@ def test_a_file_that_was_last_written_after_the_clock_jumped_back_is_searched(tm
     os.utime(tmp_path / FILE, (time.time() - 9000,) * 2)
     summary = search_log(tmp_path, "n0", RequestQuery(10, since=time.time() - 3600))
     assert list_ids(summary.latest) == ["before the jump"]
+
+
+def encode_lines(times):
+    return [_encode_line(RequestRecord(f"r{at:g}", float(at), "10.0.0.1", model="m" * 400)) for at in times]
+
+
+@pytest.mark.parametrize("query", [{}, {"client": "10.0.0.1"}, {"since": 15.0}])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda line: line[:100],
+        lambda line: line[:100] + b"\0" * 5000,
+        lambda line: b"\0" * 100_000,
+        lambda line: b"\0" * 2 * MAX_LINE_BYTES + line[100:],
+        lambda line: line[100:],
+        lambda line: line.replace(b"false", b"fa1se"),
+    ],
+)
+def test_a_damaged_line_costs_only_itself_and_is_a_gap(tmp_path, damage, query):
+    lines = encode_lines([10, 20, 30, 40, 50])
+    lines[2] = damage(lines[2])
+    (tmp_path / FILE).write_bytes(b"".join(lines))
+    summary = search_log(tmp_path, "n0", RequestQuery(3, **query))
+    assert list_ids(summary.latest) == ["r50", "r40", "r20"]
+    assert [(gap.since, gap.until) for gap in summary.gaps] == [(20, 40)]
+    assert list_ids(search_log(tmp_path, "n0", RequestQuery(3, id="r40")).latest) == ["r40"]
+
+
+@pytest.mark.parametrize(("tail", "age_s", "gaps"), [(b"", 0, 0), (b"", 60, 1), (b"\0", 0, 1)])
+def test_an_unfinished_last_line_is_a_gap_unless_it_is_being_written(tmp_path, tail, age_s, gaps):
+    first, last = encode_lines([10, 20])
+    (tmp_path / FILE).write_bytes(first + last[:100] + tail)
+    os.utime(tmp_path / FILE, (time.time() + 30 - age_s,) * 2)
+    summary = search_log(tmp_path, "n0", RequestQuery(3))
+    assert (list_ids(summary.latest), [gap.since for gap in summary.gaps]) == (["r10"], [10] * gaps)
+
+
+@pytest.mark.parametrize("jump_s", [0, 3000, 9000])
+def test_a_search_skips_the_parts_before_its_period_also_after_the_clock_jumped_back(tmp_path, monkeypatch, jump_s):
+    monkeypatch.setattr(access_log_reader, "_MIN_PART_BYTES", 20_000)
+    times = [*range(10_000, 20_000, 2), *range(20_001 - jump_s, 21_000, 2)]
+    lines = encode_lines(times)
+    (tmp_path / FILE).write_bytes(b"".join(lines))
+    summary = search_log(tmp_path, "n0", RequestQuery(1, since=19_000))
+    assert (summary.count, summary.gaps) == (sum(at >= 19_000 for at in times), [])
+    with access_log_reader.open_log(tmp_path) as files:
+        assert sum(block.count(b"\n") for block in access_log_reader.read_blocks(files, 19_000)) < 2 * summary.count
 
 
 async def test_the_overview_has_the_last_hour_of_all_relays(relays):

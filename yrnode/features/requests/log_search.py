@@ -12,7 +12,7 @@ from pathlib import Path
 
 from yrnode.features.requests.request_parser import convert_request, parse_request
 from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedRequest, RequestSummary
-from yrnode.process.access_log_reader import find_beginning, list_missed, open_log, read_blocks, select_lines
+from yrnode.process import access_log_reader as reader
 from yrnode.relay.protocol.request_id import shorten_id
 from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, rate_failure
 from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
@@ -58,15 +58,17 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     gaps = []
     # Only lines with this part of the query are parsed. Neither JSON nor the short form of an ID changes it.
     needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client), key=len).encode()
-    with open_log(directory) as files:
-        if (beginning := find_beginning(directory, files)) is not None:
+    damage = reader.DamageFinder()
+    with reader.open_log(directory) as files:
+        if (beginning := reader.find_beginning(directory, files)) is not None:
             gaps.append(LogGap(node, 0.0, beginning, "its older lines were rotated out or removed"))
-        # After the clock has jumped back, a file has lines that are later than its modification time.
-        for block in read_blocks(files):
-            for missed in list_missed(block):
+        for block in reader.read_blocks(reversed(files), query.since):
+            for missed in reader.list_missed(block):
                 reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
                 gaps.append(LogGap(node, missed.since, missed.until, reason))
-            builder.add_requests(_find_requests(select_lines(block, needle), query))
+            if not query.id or needle in block:
+                builder.add_requests(_find_requests(block, needle, query, damage))
+    gaps += (LogGap(node, *period, "some of its lines are damaged") for period in damage.list_periods())
     builder.add_summary(RequestSummary(gaps=_clip_gaps(gaps, query)))
     summary = builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
     for requests in (summary.latest, summary.slowest, summary.failed):
@@ -74,19 +76,26 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     return summary
 
 
-def _find_requests(lines: Iterable[bytes], query: RequestQuery) -> list[LoggedRequest]:
+def _find_requests(
+    block: bytes, needle: bytes, query: RequestQuery, damage: reader.DamageFinder
+) -> list[LoggedRequest]:
     """Return the requests that match. A line is not parsed if its beginning shows that it is outside the period.
 
     Each line is tested, because the log is not sorted: a request is logged at its end, and the clock may jump back.
     """
     found = []
-    for line in lines:
+    if is_damaged := reader.is_torn(block):
+        block = reader.separate_records(block)
+    for line in reader.select_lines(block, needle):
         arrival = _ARRIVAL.match(line)
         if arrival and not query.since <= float(arrival[1]) <= query.until:
             continue
         request = parse_request(line)
-        if request is not None and query.matches(request):
+        if request is None:
+            is_damaged = True
+        elif query.matches(request):
             found.append(request)
+    damage.add_block(block, may_be_damaged=is_damaged)
     return found
 
 
