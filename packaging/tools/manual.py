@@ -33,6 +33,8 @@ SIGNALS = {
 VARIABLES = {
     "YRNODE_CONFIG": "the cluster file, if --config is not given",
     "YRNODE_NODE": "the node of the cluster file that this host is, if --node is not given",
+    "YRNODE_OPERATOR": "USER@MACHINE, which the history, the keys and the events name for this command. "
+    "yrnode sets it for a command that it runs over ssh",
     "YRNODE_JOIN_WITHOUT_TLS": "1 lets a node without a revision and without certificates join an existing cluster "
     "whose etcd has no TLS",
     "YRNODE_START_COMMAND": "for yrnode run: the command that other nodes advise while this one is down "

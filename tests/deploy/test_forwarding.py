@@ -137,6 +137,12 @@ def test_the_variable_names_a_file_of_the_host(install, monkeypatch):
     assert run(install("print(*sys.argv[1:])"), "help", "apply") == (0, "help apply\n", "")
 
 
+def test_the_operator_is_named_in_the_container(install, monkeypatch):
+    monkeypatch.setenv("YRNODE_OPERATOR", f"{TEXT}@desk")
+    command = install("print(os.environ['YRNODE_OPERATOR'])", 'shift 3; unset YRNODE_OPERATOR; exec "$@"')
+    assert run(command, "keys", "list") == (0, f"{TEXT}@desk\n", "")
+
+
 def test_a_directory_is_written_here(install):
     code, out, _ = run(install(REAL), "files", "new")
     assert (code, set(out.split())) == (0, set(map(str, Path("new").glob("*/*"))))

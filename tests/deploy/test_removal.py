@@ -31,6 +31,7 @@ def test_the_hosts_are_as_before(site):
         plan = json.loads(site.deploy("--remove", "--purge", "--dry-run", "-ojson").splitlines()[-1])
         assert site.run("deploy", "cluster.yaml", "--remove", code=2).endswith("pass --yes to confirm\n")
     assert not list_violations("deploy", [plan])
+    assert any("API keys" in line and "usage" in line and "yrnode backup" in line for line in plan["warnings"])
     assert set(plan["steps"]["npu1"]) >= {
         "stop yrnode and all its components",
         "disable yrnode.service",

@@ -16,7 +16,7 @@ from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import CONTROL_VERBS, ControlRequest, DrainedRestartRequest, DrainRequest, StopRequest
 from yrnode.api.routes import NODE, READ_METHODS, READ_ROUTES, REJECTION_LOG, create_app, get_full_name
-from yrnode.api.socket_peer import get_socket_peer
+from yrnode.api.socket_peer import get_socket_peer, identify_requester
 from yrnode.config.limits import MAX_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -147,7 +147,7 @@ def _with_requester(
     """Return a handler for a request whose event names the user who has sent it."""
 
     async def handle(request: web.Request, body: object) -> object:
-        return await act(request.app[NODE], body, await get_socket_peer(request).identify())
+        return await act(request.app[NODE], body, await identify_requester(request))
 
     return handle
 

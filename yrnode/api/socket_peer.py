@@ -14,7 +14,7 @@ from pathlib import Path
 from aiohttp import web
 
 from yrnode.config.file_permissions import find_user_name
-from yrnode.model.identity import Requester
+from yrnode.model.identity import OPERATOR_HEADER, Requester, parse_operator
 from yrnode.model.redaction import shorten_text
 from yrnode.process import process_table
 from yrnode.telemetry.log import escape_control_characters
@@ -69,6 +69,17 @@ def get_socket_peer(request: web.Request) -> SocketPeer:
     client: socket.socket = request.transport.get_extra_info("socket")
     pid, uid, _ = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return SocketPeer(pid, uid)
+
+
+async def identify_requester(request: web.Request) -> Requester:
+    """Return the user who has sent a request, with the operator that the command names.
+
+    Only the user is certain. Whoever may change the cluster can name any operator.
+    """
+    requester = await get_socket_peer(request).identify()
+    if operator := parse_operator(request.headers.get(OPERATOR_HEADER, "")):
+        return Requester(requester.user, f"{operator}, as {requester.identity}", operator)
+    return requester
 
 
 def _read_login_uid(pid: int) -> int | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import getpass
 import shlex
 import time
 from dataclasses import replace
@@ -35,6 +34,7 @@ from yrnode.programs.etcd.etcd_data_dir import MEMBERSHIP_FILE
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.spec.hash_seeds import choose_hash_seeds, has_overriding_program
 from yrnode.store.connect import describe_missing_certificates
+from yrnode.util.operator_name import describe_own_user
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import LocalApplyJson
@@ -55,7 +55,7 @@ def apply_locally(args: argparse.Namespace, file: str = "", text: str = "") -> i
         raise CommandFailed(
             "apply --local: yrnode or its components run on this node; first run: systemctl stop yrnode"
         )
-    applied_by = f"{getpass.getuser()} on {renderer.node}"
+    applied_by = describe_own_user(renderer.node)
     revision = Revision(current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in)
     revision = replace(revision, is_secured=current.is_secured or args.secure, generated_key=current.generated_key)
     old = renderer.parse_placed(current, file)

@@ -280,10 +280,14 @@ class DaemonClient:
 
     def post(self, path: str, body: dict[str, Any]) -> Any:
         """Request a change, which is possible over the control socket only."""
+        from yrnode.model.identity import OPERATOR_HEADER
+        from yrnode.util.operator_name import encode_operator
+
+        headers = {"Content-Type": "application/json", OPERATOR_HEADER: encode_operator()}
         with self._open_control_socket() as connection:
             try:
                 node = {"Yrnode-Node": self._location.name} if self._location.port else {}
-                connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json", **node})
+                connection.request("POST", path, json.dumps(body), headers | node)
                 response = connection.getresponse()
                 return _check_status(response.status, _parse_json(response))
             except TimeoutError:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import getpass
 import json
 import os
 import socket
@@ -33,6 +32,7 @@ from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, Put
+from yrnode.util.operator_name import describe_own_user
 
 if TYPE_CHECKING:
     from yrnode.interface.keys import RevokedKeyJson
@@ -59,7 +59,7 @@ def revoke_locally(running: RunningConfig, typed: str) -> RevokedKeyJson | None:
         if files.damaged and not known.by_hash:
             raise CommandFailed(f"keys revoke: {next(iter(files.damaged))} is unreadable; restore it from a backup")
         found = named_keys.find_keys(known, normalize_name(typed), has_etcd=bool(stored) or cluster.has_one_node)
-        revoked = mark_revoked(found, f"{getpass.getuser()} on {location.node}", time.time())
+        revoked = mark_revoked(found, describe_own_user(location.node), time.time())
         known = known.merge(revoked)
         save_error = _save_keys(files, known, location)
     own = {key_hash: known.by_hash[key_hash] for key_hash in found}

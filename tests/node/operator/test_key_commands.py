@@ -18,6 +18,7 @@ from yrnode.model.named_key import MAX_VALID_KEYS, NamedKey, NamedKeys, normaliz
 from yrnode.node.key_files import NAMED_KEYS_FILE, KeyFiles
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, RevokeKeyRequest
 from yrnode.node.routing.relay_link import RelayLink
+from yrnode.util.operator_name import describe_own_user
 
 ROOT = Requester("root", "root")
 VALID = NamedKey("team")
@@ -76,6 +77,23 @@ def test_an_unsafe_name_is_refused(name):
     with pytest.raises(UsageError, match="keys add: a name") as error:
         validate_name(normalize_name(name))
     assert str(error.value).isprintable()
+
+
+@pytest.mark.parametrize(
+    ("operator", "shown"),
+    [
+        ("alice@desk.example", "alice on desk.example via n0"),
+        ("张三@desk", "张三 on desk via n0"),
+        ("a@corp@desk", "a_corp on desk via n0"),
+        ("a\r\nX: <b>\x1b[2J@$(d) \u202e\udcff", "a__X___b___2J on __d____ via n0"),
+        ("a" * 100 + "@" + "d" * 1000, f"{'a' * 64} on {'d' * 64} via n0"),
+        *((text, "root on n0") for text in ("", "alice", "@desk", "alice@")),
+    ],
+)
+def test_an_operator_is_named_with_harmless_characters(monkeypatch, operator, shown):
+    monkeypatch.setenv("YRNODE_OPERATOR", operator)
+    monkeypatch.setenv("LOGNAME", "root")
+    assert describe_own_user("n0") == shown
 
 
 def open_commands(directory, changes=None, keys=None, script=KEY, **options):

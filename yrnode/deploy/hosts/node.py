@@ -40,6 +40,7 @@ from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
 from yrnode.process.lock import LOCK_FILE
 from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.util.operator_name import build_operator_assignment
 from yrnode.util.shipped import find_shipped
 from yrnode.util.start_wait import StartWait
 
@@ -306,7 +307,8 @@ class DeployedNode:
         There is no timeout, because the commands have their own, and exit when the deployment loses its lease.
         """
         command = ("yrnode.cli.leased_command", self.machine.connection.lease_path)
-        argv = (self.machine.python, "-I", "-m", *command, *arguments, "--node", self.name)
+        python = ("env", build_operator_assignment(), self.machine.python, "-I")
+        argv = (*python, "-m", *command, *arguments, "--node", self.name)
         try:
             return self.machine.shell.run(*argv, timeout_s=float("inf"), on_line=on_line)
         except CommandFailed as e:

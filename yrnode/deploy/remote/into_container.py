@@ -15,6 +15,8 @@ from yrnode.deploy.remote.caller import ForwardedCommand
 from yrnode.deploy.remote.file_arguments import FileArguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 
+_PASSED_VARIABLES = ("YRNODE_NODE", "YRNODE_OPERATOR")
+
 
 def main(runtime: str, container: str, program: str, *argv: str) -> int:
     """Run `yrnode ARGV` in the container, and return its exit code. `program` is the path of yrnode there."""
@@ -44,8 +46,8 @@ def _run_in_container(runtime: str, container: str, program: str, argv: Sequence
         if not pipes.wait_for_greeting():
             # The runtime has printed the reason, such as a stopped container.
             return process.wait() or 1
-        node = os.environ.get("YRNODE_NODE")
-        prefix = ["env", f"YRNODE_NODE={node}"] if node else []
+        variables = [f"{name}={os.environ[name]}" for name in _PASSED_VARIABLES if os.environ.get(name)]
+        prefix = ["env", *variables] if variables else []
         failure = _warn_of_stale_mounts(runtime, container, python) if _delivers_changes(argv) else ""
         code = ForwardedCommand(pipes, files, f"the container {container}").run(*prefix, program)
     # The command still runs, because it may be the repair of something else.

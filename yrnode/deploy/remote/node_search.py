@@ -17,6 +17,7 @@ from yrnode.deploy.remote.caller import ForwardedCommand
 from yrnode.deploy.remote.file_arguments import FileArguments
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.errors import CommandFailed
+from yrnode.util.operator_name import build_operator_assignment
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -87,7 +88,7 @@ class SshNode:
         if not program:
             raise CommandFailed("yrnode is not installed; run yrnode deploy")
         # With the variable, the command never runs as another node, and is not forwarded again.
-        self._program = ["env", f"YRNODE_NODE={self.name}", program]
+        self._program = ["env", f"YRNODE_NODE={self.name}", build_operator_assignment(), program]
         status = self._read_status()
         advice = f"correct nodes.{self.name}"
         if status and (status["cluster"], status["node"]) != (self._cluster.cluster, self.name):

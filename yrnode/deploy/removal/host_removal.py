@@ -66,6 +66,9 @@ class HostRemoval:
         if self._peers:
             effect = "if it still has ranks, a router or etcd, that can cause an outage or a loss of the quorum"
             yield f"{shorten_names(self._peers)} may keep running without it; {effect}"
+        if self._purge:
+            data = "the API keys with their revocations, and the usage"
+            yield f"--purge deletes this host's copy of {data}; to keep them, first run: yrnode backup"
         if self._purge and self.deployment.package:
             yield "--purge also removes the data that the package's yrnode has stored"
         if self.deployment.clusters[0].etcd.external:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, ClassVar
 from aiohttp import web
 
 from yrnode.api.request_types import DRILLS, ControlRequest
-from yrnode.api.socket_peer import get_socket_peer
+from yrnode.api.socket_peer import identify_requester
 from yrnode.features.drill.fault_injector import DAEMON_KILL, FaultInjector
 from yrnode.model.http_route import Route
 from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureContext
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 async def _inject_fault(
     feature: DrillFeature, request: web.Request, body: ControlRequest, *, drill: str
 ) -> DrillImpactJson:
-    requester = await get_socket_peer(request).identify()
+    requester = await identify_requester(request)
     answer = await feature.injector.inject_fault(drill, body.target, requester, body.reason, body.dry_run)
     if drill == DAEMON_KILL:
         # The next daemon must find the event.

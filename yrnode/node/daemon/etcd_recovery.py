@@ -109,7 +109,7 @@ class EtcdRecovery:
         # A former spare has the name of the replaced node in the text.
         successors = find_successors(self._library.renderer.list_replacements(current))
         text = set_etcd_node(current.text, next((old for old, new in successors.items() if new == node), node))
-        applied_by = f"{requester.user} on {node}, with {COMMAND}"
+        applied_by = f"{requester.describe(node)}, with {COMMAND}"
         number = current.number + policy.REVISION_STEP
         return replace(current, number=number, text=text, applied_by=applied_by, applied_at=time.time())
 

@@ -99,7 +99,7 @@ async def apply_revision(
         snapshot = await _read_current(sync, request)
         stored = snapshot.cluster.current_revision
         current = sync.library.current
-        applied_by = f"{requester.user} on {state.node_name}"
+        applied_by = requester.describe(state.node_name)
         number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time())
         is_filtered = request.filter or current.passes_on_filter

@@ -220,7 +220,7 @@ class KeyCommands:
         raise RequestRejected("keys add: no key was added, because others keep changing the keys; retry")
 
     def _name_user(self, requester: Requester) -> str:
-        return f"{requester.user} on {self.sync.node_state.node_name}"
+        return requester.describe(self.sync.node_state.node_name)
 
     def _emit(self, event: EventType, name: str, requester: Requester) -> None:
         self.revisions.events.emit(CONFIG, event, Cause(Reason.OPERATOR, f"{name}, by {requester.identity}"))

@@ -141,7 +141,7 @@ async def replace_node(
             # The node itself carries the request out.
             record_request(state, request.old, cause, run=bool(request.drain_s), drain_s=request.drain_s)
         return plan
-    write = conditions.write_replacement(request.old, plan["new"], f"{requester.user} on {state.node_name}", snapshot)
+    write = conditions.write_replacement(request.old, plan["new"], requester.describe(state.node_name), snapshot)
     if problem := await store(write):
         raise RequestRejected(
             f"replace {request.old}: {problem}; see yrnode status, and retry if it was not replaced"
