@@ -49,7 +49,21 @@ class UsageRow(NamedTuple):
 
 _TOKENS_AT = 1
 _UNKNOWN_AT = _TOKENS_AT + len(TOKEN_KINDS)
-_COUNTS = _UNKNOWN_AT + len(TOKEN_KINDS)
+NO_COUNTS = (0,) * (_UNKNOWN_AT + len(TOKEN_KINDS))
+
+
+def count_usage(record: RequestRecord) -> tuple[int, ...]:
+    """Return the `counts` of one request for which `uses_tokens` holds."""
+    prompt, cached, completion = record.prompt_tokens, record.cached_tokens, record.completion_tokens
+    return (
+        1,
+        prompt or 0,
+        cached or 0,
+        completion or 0,
+        int(prompt is None),
+        int(cached is None),
+        int(completion is None),
+    )
 
 
 class UsageTotals:
@@ -64,14 +78,9 @@ class UsageTotals:
         if labels not in self._rows:
             if len(self._rows) >= MAX_ROWS:
                 labels = OTHER_KEYS, labels[1]
-            self._rows.setdefault(labels, UsageRow(*labels, [0] * _COUNTS))
+            self._rows.setdefault(labels, UsageRow(*labels, list(NO_COUNTS)))
         counts = self._rows[labels].counts
-        counts[0] += 1
-        for kind, tokens in enumerate((record.prompt_tokens, record.cached_tokens, record.completion_tokens)):
-            if tokens is None:
-                counts[_UNKNOWN_AT + kind] += 1
-            else:
-                counts[_TOKENS_AT + kind] += tokens
+        counts[:] = map(int.__add__, counts, count_usage(record))
 
     def add_report(self, report: Iterable[Sequence[Any]]) -> None:
         """Add the usage of another process."""
