@@ -26,7 +26,6 @@ from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.parts import Condition
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, CacheUse
-from yrnode.explain.status.operation_progress import ACTIVITIES
 from yrnode.explain.status.restart_timing import GROUP_PHASES
 from yrnode.explain.status.single_points import RISK_TEXTS
 from yrnode.model.cause import Cause, Reason
@@ -157,7 +156,7 @@ def test_every_text_has_a_chinese_translation():
     enums = (EventType, Reason, ComponentState, Condition, Phase, CacheUse, CheckStatus, StartPhase)
     assert {"Nodes", "recovery", "postponed", "{0} nodes", "live"} <= texts
     texts |= {value.value for enum in enums for value in enum}
-    texts |= {state.name.replace("_", " ") for state in ServingState} | {*GROUP_PHASES, *ACTIVITIES.values()}
+    texts |= {state.name.replace("_", " ") for state in ServingState} | {*GROUP_PHASES}
     assert texts - translations.keys() == set()
     assert all(find_placeholders(text) == find_placeholders(translated) for text, translated in translations.items())
     assert read_translations("CERTAINTY_ZH").keys() == {certainty.value for certainty in Certainty}

@@ -1,7 +1,5 @@
 """An ordinary spelling gives the result of the clean one. A doubtful one gets a message with its line and cause."""
 
-# ruff: noqa: RUF001
-
 from __future__ import annotations
 
 from pathlib import Path

@@ -11,8 +11,8 @@ from tests.support.pages import ROOT, list_anchors
 from tests.support.releases import FORMAT_1, FORMAT_2, LAST_RELEASE, require_commit
 from yrnode.api.runbook import find_section, make_anchor, render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, VARIANTS, AdviceTemplate
-from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
+from yrnode.model.message import to_chinese
 
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
 TEMPLATES = (
@@ -52,9 +52,9 @@ def test_every_section_says_what_the_alert_means_where_to_look_and_what_to_do() 
         assert parts == [], name
 
 
-@pytest.mark.parametrize("heading", sorted({advice.runbook.heading for advice in TEMPLATES}))
+@pytest.mark.parametrize("heading", sorted({advice.runbook.title for advice in TEMPLATES}))
 def test_the_terminal_and_the_page_open_the_section_of_an_advice(heading):
-    for language, text in {"en": heading, "zh": WORDS_ZH.get(heading, heading)}.items():
+    for language, text in {"en": heading, "zh": to_chinese(heading)}.items():
         assert find_section(make_anchor(text)).startswith(text)
         assert f'<h2 id="{make_anchor(text)}">' in render_runbook(language)
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.policy.incident_snapshots import cluster, get_status
 from yrnode.cli.status_summary import format_summary
-from yrnode.explain.incidents.chinese import WORDS_ZH
+from yrnode.model.message import to_chinese
 from yrnode.node.coordination import etcd_monitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import LeaseExpired, StoreError, StoreUnavailable
@@ -63,7 +63,7 @@ async def test_errors_of_etcd_in_the_status(monkeypatch, error, seconds, is_sync
     problems = status["problems"]
     assert len({problem["message"] for problem in problems}) == len(problems)
     assert ("do not reach this node" in " ".join(format_summary(status))) != is_synced
-    assert state.etcd_error.message in WORDS_ZH
+    assert not to_chinese(state.etcd_error.message).isascii()
     assert {problem["kind"] for problem in problems} == kinds
     for problem in problems:
         assert str(error) in problem["detail"]

@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from yrnode.api.timestamps import format_age
 from yrnode.model.grouping import group_pairs
-from yrnode.model.text import shorten_names
+from yrnode.model.message import Message
+from yrnode.model.text import join_names, shorten_names
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ class CardWriter:
         ]
 
     def write_notice(self, notice: NoticeJson) -> CardJson:
-        lines = [_create_line("detail", detail) for detail in notice["details"]]
+        lines = [_create_line("detail", self._localize(detail)) for detail in notice["details"]]
         if notice["omitted"]:
             omitted = self._choose("{0} more" if self.for_page else "and {0} more", "另有 {0} 项")
             lines.append(_create_line("more", omitted.format(notice["omitted"])))
@@ -153,9 +154,8 @@ class CardWriter:
         return _create_line("field", self._describe_cause(cause), label, details=self._list_details(cause))
 
     def _write_estimate(self, seconds: float, is_outdated: bool) -> CardLineJson:
-        text = self._choose("expected ready in about {0}", "预计约 {0}后就绪").format(
-            self._format_span(max(1, seconds))
-        )
+        span = format_time_span(max(1, seconds))
+        text = self._localize(Message("expected ready in about {}", "预计约 {}后就绪", span))
         basis = f"measured with {'another' if self.for_page else 'the previous'} configuration"
         remarks = [self._choose(basis, "按配置变更前的耗时估算")] if is_outdated else []
         return _create_line("estimate", text, self._choose("recovery", "恢复进度"), details=remarks)
@@ -171,7 +171,7 @@ class CardWriter:
         lines = [_create_line("advice", self._describe_advice(advice)), *_list_commands(advice)]
         if advice["action_needed"] or self.for_page:
             label = self._choose("runbook", "故障处理手册")
-            lines.append(_create_line("runbook", self._translate(advice["runbook"]), label))
+            lines.append(_create_line("runbook", self._localize(advice["runbook"]), label))
         return lines
 
     def _add_others(self, card: CardJson, names: Sequence[str]) -> CardJson:
@@ -191,19 +191,16 @@ class CardWriter:
     def _fold_many(self, equal: list[T]) -> list[list[T]]:
         return [equal] if len(equal) > MAX_OF_ONE_KIND and not self.for_page else [[item] for item in equal]
 
+    def _join_names(self, names: Sequence[str]) -> str:
+        return self._localize(join_names(names) if self.for_page else shorten_names(names))
+
     # `ChineseCardWriter` replaces the following methods.
 
     def _choose(self, english: str, chinese: str) -> str:
         return english
 
-    def _translate(self, text: str) -> str:
+    def _localize(self, text: str) -> str:
         return text
-
-    def _format_span(self, seconds: float) -> str:
-        return format_time_span(seconds)
-
-    def _join_names(self, names: Sequence[str]) -> str:
-        return ", ".join(names) if self.for_page else shorten_names(names)
 
     def _list_details(self, *causes: CulpritJson) -> list[str]:
         return list(dict.fromkeys(cause["detail"] for cause in causes if cause["detail"]))

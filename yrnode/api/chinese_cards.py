@@ -1,26 +1,23 @@
-# ruff: noqa: RUF001
-"""Cards in Chinese. The daemon's messages are in English, so a cause is made of its place and its kind."""
+"""Cards in Chinese. A title has the place and the kind of a cause, which are known even if its message is English."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from yrnode.api.cards import CardWriter
 from yrnode.explain.incidents import chinese, start_advice
-from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED, VARIANTS, find_variant
-from yrnode.model.cause import Cause, Reason
+from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED, VARIANTS
+from yrnode.model.cause import Reason
 from yrnode.model.known_errors import KNOWN_ERRORS
-from yrnode.model.text import shorten_names
-from yrnode.model.units import format_time_span
+from yrnode.model.message import localize, to_chinese
 
 if TYPE_CHECKING:
     from yrnode.interface.cards import CardLineJson
     from yrnode.interface.incidents import AdviceJson, CulpritJson, IncidentFactsJson, PatternJson
     from yrnode.interface.revisions import NoticeJson
 
-_UNITS = {"d": "天", "h": "小时", "min": "分", "s": "秒"}
 _SPACE_BETWEEN_WORDS = re.compile("(?<=[一-鿿]) (?=[一-鿿])")
 
 
@@ -28,21 +25,14 @@ class ChineseCardWriter(CardWriter):
     def _choose(self, english: str, chinese: str) -> str:
         return chinese
 
-    def _translate(self, text: str) -> str:
-        return chinese.translate(text)
-
-    def _format_span(self, seconds: float) -> str:
-        return re.sub("[a-z]+", lambda unit: _UNITS[unit[0]], format_time_span(seconds))
-
-    def _join_names(self, names: Sequence[str]) -> str:
-        if not self.for_page:
-            return shorten_names(names)
-        return "、".join(re.sub("(.+) on (.+)", r"\2 上的 \1", name) for name in names)
+    def _localize(self, text: str) -> str:
+        return str(to_chinese(text))
 
     def _list_details(self, *causes: CulpritJson) -> list[str]:
-        """Return the causes' details with their original messages, which have the numbers and names."""
-        lines = (line for cause in causes for line in (cause["message"].removeprefix("was "), cause["detail"]))
-        return list(filter(None, dict.fromkeys(lines)))
+        """Return the causes' messages, which have the numbers and names, and their details."""
+        lines = (self._localize(line) for cause in causes for line in (cause["message"], cause["detail"]))
+        titles = set(map(_name_kind, causes))
+        return [line for line in dict.fromkeys(lines) if line and line not in titles]
 
     def _list_repetition_lines(self, incident: IncidentFactsJson, own: AdviceJson | None) -> list[CardLineJson]:
         """Return no lines: a Chinese notification does not compare incidents."""
@@ -53,17 +43,16 @@ class ChineseCardWriter(CardWriter):
         return chinese.CERTAINTY_ZH.get(incident["certainty"], "{0}").format(culprits)
 
     def _describe_cause(self, cause: CulpritJson) -> str:
-        node = cause["node"]
+        node = to_chinese(cause["node"])
         component = cause["component"]
         place = f"{node} 上的 {component}" if node and component else component or (node and f"节点 {node}")
-        variant = VARIANTS.get(find_variant(Cause(Reason(cause["kind"]), cause["message"], cause["detail"])))
-        return "：".join(filter(None, (place, variant.title_zh if variant else chinese.translate(cause["kind"]))))
+        return "：".join(filter(None, (place, _name_kind(cause))))
 
     def _describe_pattern(self, pattern: PatternJson) -> str:
         return chinese.PATTERNS_ZH[pattern["neighbour"] or pattern["kind"]].format(value=pattern["value"])
 
     def _describe_advice(self, advice: AdviceJson) -> str:
-        values = {name: chinese.PLACES_ZH.get(value, value) for name, value in advice["values"].items()}
+        values = localize(advice["values"], "zh")
         template = chinese.PATTERN_ADVICE_ZH.get(values.get("pattern", "")) or chinese.ADVICE_ZH[advice["kind"]]
         if variant := VARIANTS.get(values.get("variant", "")):
             template = variant.text_zh
@@ -77,8 +66,13 @@ class ChineseCardWriter(CardWriter):
         return self._fill_template(template, values)
 
     def _describe_notice(self, notice: NoticeJson) -> str:
-        return self._fill_template(chinese.NOTICES_ZH[notice["kind"]], notice["values"])
+        return self._fill_template(chinese.NOTICES_ZH[notice["kind"]], localize(notice["values"], "zh"))
 
     def _fill_template(self, template: str, values: Mapping[str, object]) -> str:
         text = template.format_map(values)
         return _SPACE_BETWEEN_WORDS.sub("", text) if self.for_page else text
+
+
+def _name_kind(cause: CulpritJson) -> str:
+    variant = VARIANTS.get(cause["variant"])
+    return variant.title_zh if variant else chinese.translate(cause["kind"])

@@ -17,6 +17,8 @@ HIDDEN = "***"
 _ADDRESS = r"(?:\d{1,3}(?:\.\d{1,3}){3}|[\da-f]{0,4}(?::[\da-f]{0,4}){2,7}(?:(?:\.\d{1,3}){3})?(?:%[\w.-]+)?)"
 _PLACES = (
     rf"(client ){_ADDRESS}",
+    # The same in Chinese, also as it is escaped in JSON.
+    rf"((?:客户端|\\u5ba2\\u6237\\u7aef) ){_ADDRESS}",
     # A rejected request to this port.
     rf"( by ){_ADDRESS}(?=:\d+ over TCP)",
     # A line of uvicorn's access log, which a cause may quote.

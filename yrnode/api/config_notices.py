@@ -18,6 +18,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import RejectingSettings
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
+from yrnode.model.message import join_messages
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions.report import REPLACED_MOUNTS
 from yrnode.policy.spares.automatic import STOPPED_SPARE
@@ -256,7 +257,9 @@ def _describe_target(target: TargetJson, config: ConfigJson, *, is_rolling: bool
         kind = kind if kind in NOTICES else "flags-not-checked"
     elif target["tier"] == Tier.CACHE.value and len(target["changes"]) == 1:
         kind = {"etcd.nodes": "etcd-members", "coordinators": "coordinators"}.get(target["changes"][0]["key"], kind)
-    changes = [f"{c['key']}: {describe_change(c['old_value'], c['new_value'])}" for c in target["changes"]]
+    changes = [
+        join_messages(": ", (c["key"], describe_change(c["old_value"], c["new_value"]))) for c in target["changes"]
+    ]
     rollout = _ROLLOUT.format_map(values)
     rejection = target["rejection"] if _ROLLOUT in NOTICES[kind] else ""
     notice = _create_notice(kind, values, [*filter(None, (reason, rejection)), *changes])

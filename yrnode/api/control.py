@@ -23,6 +23,7 @@ from yrnode.model.event import EventType
 from yrnode.model.http_route import Route
 from yrnode.model.identity import Requester
 from yrnode.model.json_text import parse_json
+from yrnode.model.message import Message
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
@@ -167,7 +168,7 @@ async def _request_drain(node: NodeHandle, body: DrainRequest, requester: Reques
 
 
 async def _record_clean(node: NodeHandle, body: ControlRequest, requester: Requester) -> RecordedJson:
-    cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {body.reason}")
+    cause = Cause(Reason.OPERATOR, Message("clean by {}: {}", "由 {} 清理：{}", requester.identity, body.reason))
     return {"seq": node.events.emit(body.target, EventType.OPERATOR_CLEAN, cause).seq}
 
 

@@ -19,6 +19,7 @@ from aiohttp import web
 
 from yrnode.api.client_addresses import hide_client_addresses
 from yrnode.model.event import Event
+from yrnode.model.message import Language, localize
 from yrnode.telemetry.events import EventLog
 
 MAX_STREAMS = 64
@@ -69,7 +70,11 @@ class SharedMessage:
 
 
 async def stream_events(
-    request: web.Request, events: EventLog, since: int | None, shared: Sequence[SharedMessage] = ()
+    request: web.Request,
+    events: EventLog,
+    since: int | None,
+    shared: Sequence[SharedMessage] = (),
+    language: Language = "en",
 ) -> web.StreamResponse:
     """Send events after number `since`, and new versions of the shared messages, until the client disconnects."""
     if request.method != "GET":
@@ -88,7 +93,7 @@ async def stream_events(
                     latest = [message.get_latest() for message in shared]
                     data = b"".join(text for (number, text), last in zip(latest, sent, strict=True) if number != last)
                     sent = [number for number, _ in latest]
-                    data += b"" if event is None else _encode_event(event)
+                    data += b"" if event is None else _encode_event(event, language)
                     if not data and time.monotonic() - sent_at >= HEARTBEAT_S:
                         data = b": heartbeat\n\n"
                     if data:
@@ -150,9 +155,9 @@ def _get_client(request: web.Request) -> str:
 
 
 @lru_cache(maxsize=64)
-def _encode_event(event: Event) -> bytes:
+def _encode_event(event: Event, language: Language) -> bytes:
     """Encode an event for a stream. The result is cached, because all streams send the same events."""
-    return f"id: {event.seq}\ndata: {json.dumps(event.to_dict())}\n\n".encode()
+    return f"id: {event.seq}\ndata: {json.dumps(localize(event.to_dict(), language))}\n\n".encode()
 
 
 def _is_disconnected(request: web.Request) -> bool:

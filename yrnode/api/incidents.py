@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from yrnode.api.starts import list_incident_starts
 from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.explain.incidents import history, outlook
+from yrnode.explain.incidents.advice import find_variant
 from yrnode.explain.incidents.commands import place_commands
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.groups import list_phases
@@ -26,6 +27,7 @@ from yrnode.model.event import Event, EventType
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.message import Message
 from yrnode.model.repetition import Repetition
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
@@ -110,7 +112,7 @@ def _build_headline(overview: Overview, snapshot: Snapshot, clock: WallClock) ->
     notes = ["planned"] if is_planned and headline.state is ServingState.NOT_SERVING else []
     notes += [f"expected ready in about {format_time_span(max(1, remaining_s))}"] if remaining_s else []
     for name, at in pauses.items():
-        target = "all components" if name == ALL_TARGETS else name
+        target = Message("all components", "所有组件") if name == ALL_TARGETS else name
         notes.append(f"healing of {target} paused for {format_time_span(snapshot.now - at)}")
     return {
         "state": headline.state.value,
@@ -132,6 +134,7 @@ def _build_cause(cause: Cause) -> CulpritJson:
         "component": cause.component,
         "message": cause.message,
         "detail": cause.detail,
+        "variant": find_variant(cause),
         "exit_code": cause.exit_code,
         "signal": cause.signal,
         "error": cause.error,

@@ -15,6 +15,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.ports import find_peer_port
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.message import Message
 from yrnode.node import background
 from yrnode.store.credentials import ReloadingContext
 from yrnode.telemetry.events import EventLog
@@ -64,12 +65,24 @@ class PeerListener:
                 except OSError as e:
                     if e.errno == errno.EADDRINUSE and not was_in_use:
                         was_in_use = True
-                        effect = "logs, collect and verify on other nodes cannot reach this one until it is free"
-                        cause = Cause(Reason.START_FAILED, f"{host}:{port} (api.peer_port) is in use; {effect}")
+                        effect = Message(
+                            "logs, collect and verify on other nodes cannot reach this one until it is free",
+                            "端口释放之前，其他节点上的 logs、collect 和 verify 无法访问本节点",
+                        )
+                        cause = Cause(
+                            Reason.START_FAILED,
+                            Message(
+                                "{}:{} (api.peer_port) is in use; {}",
+                                "{}:{}（api.peer_port）已被占用；{}",
+                                host,
+                                port,
+                                effect,
+                            ),
+                        )
                         self._events.emit("yrnode", EventType.API_PORT_IN_USE, cause)
                 else:
                     if was_in_use:
-                        cause = Cause(Reason.RECOVERED, f"{host}:{port} is free again")
+                        cause = Cause(Reason.RECOVERED, Message("{}:{} is free again", "{}:{} 已释放", host, port))
                         self._events.emit("yrnode", EventType.API_LISTENING, cause)
                     return listener
             await asyncio.sleep(PORT_RETRY_S)

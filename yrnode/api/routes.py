@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args
 
 from aiohttp import web
 from annotated_types import Ge, Le
@@ -32,6 +32,7 @@ from yrnode.interface.doc import Doc
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import Event
 from yrnode.model.http_route import MAX_BODY_BYTES, Route
+from yrnode.model.message import Language, localize
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason
@@ -60,7 +61,7 @@ MONITORED = ("/livez", "/readyz", "/health", "/routerz", "/metrics")
 NODE = web.AppKey("node", NodeHandle)
 REJECTION_LOG = web.AppKey("rejection log", RejectionLog)
 LIMITS = web.AppKey("limits", request_limits.RequestLimits)
-_SHARED_MESSAGES = web.AppKey("shared messages", list[event_streams.SharedMessage])
+_SHARED_MESSAGES = web.AppKey("shared messages", dict[Language, list[event_streams.SharedMessage]])
 _LOG_LISTING = web.AppKey("log listing", tuple[asyncio.Lock, Lane])
 _DOCUMENT_BUILDER = web.AppKey("document builder", tuple[asyncio.Lock, Lane])
 _GET_DOCUMENT = web.AppKey[Callable[[], bytes]]("get document")
@@ -99,10 +100,10 @@ def create_app(node: NodeHandle, authorization: Middleware, routes: Mapping[str,
     get_document: Callable[[], bytes] = cache(partial(_build_document, routes))
     app[_GET_DOCUMENT] = get_document
     web_page.load_assets()
-    app[_SHARED_MESSAGES] = [
-        event_streams.SharedMessage("status", STATUS_PERIOD_S, lambda: web_page.add_cards(get_current_status(node))),
-        event_streams.SharedMessage("cache", CACHE_PERIOD_S, lambda: _get_cache_series(node)),
-    ]
+    cache_message = event_streams.SharedMessage("cache", CACHE_PERIOD_S, lambda: _get_cache_series(node))
+    app[_SHARED_MESSAGES] = {
+        language: [_create_status_message(node, language), cache_message] for language in get_args(Language)
+    }
     app.on_shutdown.append(event_streams.close_streams)
     app.on_cleanup.append(_close_rejection_log)
     for name, route in routes.items():
@@ -120,6 +121,12 @@ def get_current_status(node: NodeHandle) -> StatusJson:
     status = build_status(node.create_snapshot(), node.identity, time.monotonic(), time.time())
     node.features.add_status(status)
     return status
+
+
+def _create_status_message(node: NodeHandle, language: Language) -> event_streams.SharedMessage:
+    return event_streams.SharedMessage(
+        "status", STATUS_PERIOD_S, lambda: web_page.build_page_status(get_current_status(node), language)
+    )
 
 
 def _get_cache_stats(node: NodeHandle, window_s: float = DEFAULT_WINDOW_S) -> CacheJson:
@@ -248,14 +255,16 @@ async def _get_traffic(request: web.Request) -> web.Response:
             "failed_requests": traffic.build_failed_requests(reports),
         }
         figures = traffic.build_traffic(cluster, reports)
-        return web.json_response({**figures, "history": history, **failed})
+        return create_localized_response(request, {**figures, "history": history, **failed})
 
     return await request.app[LIMITS].run_in_turn(build_response)
 
 
 async def _get_npus(request: web.Request) -> web.Response:
     reports = await request.app[NODE].collect_npus()
-    return await request.app[LIMITS].run_in_turn(lambda: web.json_response(traffic.build_npus(reports)))
+    return await request.app[LIMITS].run_in_turn(
+        lambda: create_localized_response(request, traffic.build_npus(reports))
+    )
 
 
 def _get_scrape_targets(request: web.Request) -> web.Response:
@@ -273,12 +282,14 @@ def _get_incidents(request: web.Request) -> web.Response:
     incidents = list_incidents(node.create_snapshot(), events, WallClock(time.monotonic(), time.time()))
     if name is None:
         if parse_number(request, "cards"):
-            return web.json_response([{**i, "card": web_page.write_history_card(i)} for i in incidents])
-        return web.json_response(incidents)
+            language = _get_language(request)
+            cards = [{**localize(each, language), "card": web_page.write_history_card(each)} for each in incidents]
+            return web.json_response(cards)
+        return create_localized_response(request, incidents)
     for incident in incidents:
         if name in (incident["name"], *incident["includes"]):
             timeline = [event.to_dict() for event in build_timeline(incident["name"], events)]
-            return web.json_response({**incident, "timeline": timeline})
+            return create_localized_response(request, {**incident, "timeline": timeline})
     raise UsageError(f"no incident {ascii(name)[:80]} on this node; yrnode incidents lists them")
 
 
@@ -312,7 +323,7 @@ def _get_page(request: web.Request) -> web.Response:
 
 
 async def _get_runbook(request: web.Request) -> web.Response:
-    text = await asyncio.to_thread(runbook.render_runbook, "zh" if request.query.get("lang") == "zh" else "en")
+    text = await asyncio.to_thread(runbook.render_runbook, _get_language(request))
     return web.Response(
         text=text, content_type="text/html", headers={"Content-Security-Policy": runbook.CONTENT_POLICY}
     )
@@ -379,10 +390,20 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
 async def _get_stream(request: web.Request) -> web.StreamResponse:
     """Stream the status, cache hit rates and events for the web page, whenever they change."""
     events = request.app[NODE].events
-    shared = request.app[_SHARED_MESSAGES]
+    language = _get_language(request)
+    shared = request.app[_SHARED_MESSAGES][language]
     older = events.list_events_after(0)[: -web_page.INITIAL_EVENTS]
     since = _get_stream_start(request, older[-1].seq if older else 0)
-    return await event_streams.stream_events(request, events, since, shared)
+    return await event_streams.stream_events(request, events, since, shared, language)
+
+
+def create_localized_response(request: web.Request, data: object) -> web.Response:
+    """Respond with JSON whose messages are in the language of the parameter `lang`."""
+    return web.json_response(localize(data, _get_language(request)))
+
+
+def _get_language(request: web.Request) -> Language:
+    return "zh" if request.query.get("lang") == "zh" else "en"
 
 
 def parse_number(request: web.Request, name: str, default: int = 0) -> int:
@@ -407,6 +428,7 @@ def _is_number(text: str) -> bool:
 QueryNumber = Annotated[int, Ge(0), Le(10**MAX_DIGITS - 1)]
 _Window = Annotated[int, Ge(int(MIN_WINDOW_S)), Le(int(MAX_WINDOW_S))]
 _Since = Annotated[QueryNumber, Doc("only events with a higher `seq`")]
+QueryLanguage = Annotated[str, Doc("zh for Chinese messages, as on the web page")]
 _WAIT = Doc(f"seconds to wait if there is no new event, at most {MAX_EVENT_WAIT_S:g}")
 _WINDOW = Doc(f"the window in seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
 
@@ -433,9 +455,14 @@ READ_ROUTES = {
         },
     ),
     "GET /traffic": Route(
-        "the requests of clients on all nodes, now and in the last hour", _get_traffic, "traffic.TrafficHistoryJson"
+        "the requests of clients on all nodes, now and in the last hour",
+        _get_traffic,
+        "traffic.TrafficHistoryJson",
+        {"lang": QueryLanguage},
     ),
-    "GET /npus": Route("the health and the memory of the NPUs on all nodes", _get_npus, "npus.NpusJson"),
+    "GET /npus": Route(
+        "the health and the memory of the NPUs on all nodes", _get_npus, "npus.NpusJson", {"lang": QueryLanguage}
+    ),
     "GET /prometheus/targets": Route(
         "the daemons, ranks and routers, for Prometheus's HTTP service discovery",
         _in_turn(_get_scrape_targets),
@@ -448,6 +475,7 @@ READ_ROUTES = {
         {
             "name": Annotated[str, Doc("only this incident, with its timeline")],
             "cards": Annotated[QueryNumber, Doc("1 adds the web page's card to each incident")],
+            "lang": QueryLanguage,
         },
     ),
     "GET /starts": Route("the starts of this node's ranks", _in_turn(_get_starts), "outputs.Starts"),
@@ -468,7 +496,7 @@ READ_ROUTES = {
     "GET /stream": Route(
         "events, status and hit rates whenever they change",
         _get_stream,
-        query={"since": _Since},
+        query={"since": _Since, "lang": QueryLanguage},
         messages={"message": Event, "status": "status.PageStatusJson", "cache": "cache.CacheSeriesJson"},
     ),
     "GET /logs": Route(

@@ -24,6 +24,7 @@ from yrnode.config.paths import MAX_SOCKET_PATH_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
+from yrnode.model.message import Message
 from yrnode.node import background
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.cleanup.ports import find_holder
@@ -78,7 +79,13 @@ class ApiServer:
             reads = await self._create_factory(create_read_app(self._node))
             if not await self._open_port(reads):
                 user = find_holder(self._host, self.port)
-                message = f"{self._host}:{self.port} is used by {user}; no metrics and status page until it is free"
+                message = Message(
+                    "{}:{} is used by {}; no metrics and status page until it is free",
+                    "{}:{} 被 {} 占用；端口释放之前没有指标和状态页",
+                    self._host,
+                    self.port,
+                    user,
+                )
                 self._node.events.emit("yrnode", EventType.API_PORT_IN_USE, Cause(Reason.START_FAILED, message))
                 self._tasks.append(background.start_task("api port", lambda: self._retry_port(reads), may_end=True))
         except BaseException:
@@ -166,7 +173,7 @@ class ApiServer:
             except (UsageError, OSError) as e:
                 FAILURES.add("listen on api.listen", str(e))
         FAILURES.end("listen on api.listen")
-        message = f"{self._host}:{self.port} is free again"
+        message = Message("{}:{} is free again", "{}:{} 已释放", self._host, self.port)
         self._node.events.emit("yrnode", EventType.API_LISTENING, Cause(Reason.RECOVERED, message))
 
 

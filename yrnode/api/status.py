@@ -22,8 +22,11 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import Problem
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message, add_remark, join_messages
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.terms import name_state
+from yrnode.model.text import join_names
 from yrnode.model.versions import parse_version
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy
@@ -103,13 +106,19 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
 def list_unready_reasons(snapshot: Snapshot) -> dict[str, str]:
     """Return why this node is not ready, by component or group. The empty name stands for the node itself."""
     if snapshot.shutting_down:
-        return {"": "yrnode is shutting down"}
+        return {"": Message("yrnode is shutting down", "yrnode 正在停止")}
     reasons = {}
     if not snapshot.components or not readiness.should_serve(snapshot):
         reasons[readiness.find_vacated_group(snapshot)] = readiness.explain_idle_node(snapshot).message
     for component in readiness.list_unready_components(snapshot):
         cause = describe_component_cause(component, snapshot)
-        reasons[component.name] = f"{component.name} {component.state.value}{cause and f': {cause}'}"
+        reasons[component.name] = Message(
+            "{} {}{}",
+            "{} {}{}",
+            component.name,
+            name_state(component.state),
+            cause and Message(": {}", "：{}", cause),
+        )
     return reasons
 
 
@@ -126,8 +135,14 @@ def describe_component_cause(component: ComponentView, snapshot: Snapshot) -> st
             result = component.checks[name].last_result
             has_reason = result.measurements.get("waits") or "rejected_s" in result.measurements
             is_telling = has_reason or name == find_failing_gate(component, snapshot.now)
-            awaited.append(f"check {name} ({result.detail})" if is_telling else f"check {name}")
-    return "; ".join(filter(None, (text, f"waits for {', '.join(awaited)}" if awaited else "")))
+            awaited.append(
+                Message("check {} ({})", "{} 检查（{}）", name, result.detail)
+                if is_telling
+                else Message("check {}", "{} 检查", name)
+            )
+    return join_messages(
+        "; ", (text, Message("waits for {}", "正在等待：{}", join_names(awaited)) if awaited else "")
+    )
 
 
 def _build_etcd(snapshot: Snapshot, clock: WallClock) -> EtcdJson:
@@ -229,7 +244,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> Gr
         "generation": record.generation,
         "state": record.state.value,
         "phases": phases,
-        "cause": f"incident {record.incident.name}" if record.incident else cause,
+        "cause": Message("incident {}", "故障 {}", record.incident.name) if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
         "weights": None,  # The read-ahead fills it in.
@@ -252,24 +267,32 @@ def _build_progress(progress: operation_progress.OperationProgress | None) -> Pr
 def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) -> list[str]:
     """Return what the group needs until it is ready, or until it can start."""
     if not group.should_run:
-        return ["yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else "an operator"]
+        return [
+            "yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else Message("an operator", "运维人员")
+        ]
     if group.record.state is GroupState.FAILED:
-        return [f"an operator: yrnode restart {group.name}"]
+        return [Message("an operator: yrnode restart {}", "运维人员执行 yrnode restart {}", group.name)]
     recovery = group.record.recovery
     members = snapshot.list_remaining_members(group)
     if recovery.is_active:
-        return [recovery.instruction if recovery.request_id else "all engines to notice the fault"]
+        return [
+            recovery.instruction
+            if recovery.request_id
+            else Message("all engines to notice the fault", "所有引擎发现该故障")
+        ]
     if group.record.state is GroupState.RUNNING:
-        unready = [f"{c.name} ({c.state.value})" for c in members if c.state is not ComponentState.READY]
-        unreported = f"has not reported for generation {group.record.generation}"
+        unready = [add_remark(c.name, name_state(c.state)) for c in members if c.state is not ComponentState.READY]
+        unreported = Message("has not reported for generation {}", "尚未上报第 {} 代的状态", group.record.generation)
         return unready + [
-            f"{node} {unreported}" if node_phase == "unknown" else f"{node} ({node_phase})"
+            Message("{} {}", "{} {}", node, unreported)
+            if node_phase == "unknown"
+            else add_remark(node, name_state(node_phase))
             for node, node_phase in phases.items()
             if node not in (snapshot.node_name, *recovery.vacated_nodes) and node_phase != Phase.READY.value
         ]
     backoff_s = group.record_read_at + group.record.backoff_s - snapshot.now
-    awaited = [f"backoff ({backoff_s:.1f} s)"] if backoff_s > 0 else []
-    awaited += [f"{c.name} ({c.state.value})" for c in members if not c.is_clean]
+    awaited = [Message("backoff ({:.1f} s)", "回退等待（{:.1f} 秒）", backoff_s)] if backoff_s > 0 else []
+    awaited += [add_remark(c.name, name_state(c.state)) for c in members if not c.is_clean]
     # Of this node, the components say more than its phase.
     own_phase = prerequisites.find_unmet_here(group, snapshot)
     return awaited + [line for line in prerequisites.find_unmet(group, snapshot) if line != own_phase]

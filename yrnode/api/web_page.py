@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.api.cards import CardWriter, select_lines
 from yrnode.api.chinese_cards import ChineseCardWriter
-from yrnode.api.chinese_messages import MESSAGES_ZH
 from yrnode.api.runbook import make_anchor
 from yrnode.api.timestamps import format_timestamp
 from yrnode.explain.incidents import chinese
 from yrnode.model.event import Event, EventType
 from yrnode.model.grouping import group_pairs
+from yrnode.model.message import Language, localize
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -36,7 +36,6 @@ _WEB = Path(__file__).parent / "web"
 _SCRIPTS = (
     "words.js",
     "dom.js",
-    "messages.js",
     "draw.js",
     "cards.js",
     "cluster.js",
@@ -71,7 +70,6 @@ def _build_script() -> str:
     tables = {
         "PHRASES": {event_type.value: event_type.phrase for event_type in EventType},
         "WORDS_ZH": chinese.WORDS_ZH,
-        "MESSAGES_ZH": MESSAGES_ZH,
     }
     constants = "".join(f"const {name} = {json.dumps(t, ensure_ascii=False)};\n" for name, t in tables.items())
     scripts = "".join(map(_read_asset, _SCRIPTS))
@@ -91,8 +89,10 @@ def _hash(text: str) -> str:
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
 
 
-def add_cards(status: StatusJson) -> PageStatusJson:
-    return {**status, "cards": {language: _list_cards(status, writer) for language, writer in _WRITERS.items()}}
+def build_page_status(status: StatusJson, language: Language) -> PageStatusJson:
+    """Return the status with its messages in one language, and its cards in each."""
+    localized: StatusJson = localize(status, language)
+    return {**localized, "cards": {name: _list_cards(status, writer) for name, writer in _WRITERS.items()}}
 
 
 def write_history_card(incident: IncidentFactsJson) -> dict[str, CardJson]:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,7 +15,7 @@ from yrnode.collect.parser_inputs import list_driver_sources, list_vllm_sources
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently
 from yrnode.model.errors import UsageError
-from yrnode.model.json_text import decode_body
+from yrnode.model.json_text import decode_body, format_json_line
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.process import instance_token, process_table
@@ -224,6 +223,6 @@ async def _read_etcd(cluster: Cluster | None) -> bytes:
     finally:
         await store.close()
     return _join_lines(
-        json.dumps({"key": kv.key, "mod_revision": kv.mod_revision, "value": decode_body(kv.value)})
+        format_json_line({"key": kv.key, "mod_revision": kv.mod_revision, "value": decode_body(kv.value)})
         for kv in listing.items
     )

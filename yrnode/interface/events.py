@@ -56,6 +56,7 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "failed_starts": Doc("the group's consecutive failed starts that were not caused by a host fault"),
         "worked_s": Doc("the startup timeout that expired, if the start was still using CPU time or a disk"),
         "stalled_s": Doc("the stall limit that expired, if the hang may have been a long engine step"),
+        "variant": Doc("a special case of the reason that has its own advice"),
         "at_task_limit": Doc("the kernel was refusing new threads when the fault occurred"),
         "exit_code": Doc("the exit code of the process"),
         "signal": Doc("the signal that killed the process"),

@@ -28,6 +28,7 @@ class CulpritJson(TypedDict):
     component: Annotated[str, Doc("the affected component")]
     message: Annotated[str, Doc("a description of the fault")]
     detail: Annotated[str, Doc("diagnostic details, such as the last log line")]
+    variant: Annotated[str, Doc("a special case of the reason that has its own advice, or empty")]
     exit_code: Annotated[int | None, Doc("the exit code of the process")]
     signal: Annotated[int | None, Doc("the signal that killed the process")]
     error: Annotated[str, Doc("the name of the error in the output of a rank; `other` for an unknown one")]

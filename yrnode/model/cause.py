@@ -6,13 +6,10 @@ from dataclasses import dataclass
 
 from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, truncate_fields
+from yrnode.model.message import Message, add_remark, place_on_node, remove_auxiliary
 
 MAX_DETAIL_LENGTH = 300
 """The length limit of a cause's detail. Redact a text before you cut it, because half a secret is not recognized."""
-SURVIVES_KILL = "did not exit after SIGKILL"
-LOST_HITS = "lost its prefix cache hits"
-LEFT_BY_DEAD_RANKS = "dead ranks have probably left"
-"""The parts of messages for which a cause gets its own advice."""
 
 
 class Reason(OpenEnum):
@@ -120,6 +117,14 @@ class Reason(OpenEnum):
     DROPPED_CONNECTIONS = "dropped-connections"  # the port filter has kept another host from an inner port
 
 
+class Variant(OpenEnum):
+    """A special case of a reason, which has another remedy. It has a row in `VARIANTS` of the advice."""
+
+    SURVIVOR = "survivor"  # of `leftovers`: a process did not exit after SIGKILL
+    LEFT_FILES = "left_files"  # of `resource-low`: files of dead ranks fill /dev/shm
+    LOST_HITS = "lost_hits"  # of `slow-replica`: it has lost its prefix cache hits
+
+
 COUNTED_REASONS = frozenset(
     {
         Reason.EXITED,
@@ -197,6 +202,7 @@ class Cause:
     worked_s: Delay = 0.0
     failed_starts: Count = 0
     at_task_limit: bool = False
+    variant: Variant | None = None
 
     def __post_init__(self) -> None:
         truncate_fields(self, "message", "detail")
@@ -214,17 +220,16 @@ class Cause:
     def culprit(self) -> str:
         """The component or node that caused it: "rank/serve/1 on b"."""
         if not self.component:
-            return self.node and f"node {self.node}"
-        return f"{self.component} on {self.node}" if self.node else self.component
+            return self.node and Message("node {}", "节点 {}", self.node)
+        return place_on_node(self.component, self.node) if self.node else self.component
 
     def describe(self, target: str = "") -> str:
         """Return a text such as "rank/serve/1 on b was killed", without the name if the `target` is the culprit."""
         if self.culprit and not (target and self.component == target):
-            return f"{self.culprit} {self.message}"
-        return self.message.removeprefix("was ")
+            return self.culprit + " " + self.message
+        return remove_auxiliary(self.message)
 
     def describe_with_detail(self, target: str = "") -> str:
-        text = self.describe(target)
-        return f"{text} ({self.detail})" if self.detail else text
+        return add_remark(self.describe(target), self.detail)
 
     __str__ = describe_with_detail

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+from yrnode.model.message import Message
+
 MAX_VALUE_LENGTH = 100
 
 
@@ -12,14 +14,14 @@ def describe_change(old: object, new: object) -> str:
     # All keys of a whole group, node or router would not fit into a line.
     is_large = isinstance(old or new, dict) and len(json.dumps(old or new)) > MAX_VALUE_LENGTH
     if is_large and None in (old, new):
-        return "added" if old is None else "removed"
+        return Message("added", "已添加") if old is None else Message("removed", "已移除")
     if old == new:
         # The values are redacted.
-        return "changed"
-    return f"{_format_value(old)} -> {_format_value(new)}"
+        return Message("changed", "已更改")
+    return Message("{} -> {}", "{} → {}", _format_value(old), _format_value(new))
 
 
 def _format_value(value: object) -> str:
     if isinstance(value, str) and value:
         return value
-    return "not set" if value is None else json.dumps(value, ensure_ascii=False)
+    return Message("not set", "未设置") if value is None else json.dumps(value, ensure_ascii=False)

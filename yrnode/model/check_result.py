@@ -7,6 +7,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Literal, TypedDict
 
 from yrnode.model.limits import truncate_fields
+from yrnode.model.message import Message
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -16,7 +17,7 @@ CheckName = Literal[
     "kv", "liveness", "peers", "plugins", "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
-NOT_TESTED = "not tested, because "
+NOT_TESTED = Message("not tested, because ", "未测试：")
 
 
 class CheckStatus(str, Enum):
@@ -149,7 +150,7 @@ class CheckHistory:
     `failing_since`: the first of the present consecutive failures.
     """
 
-    last_result: CheckResult = CheckResult(CheckStatus.UNKNOWN, "not run yet")
+    last_result: CheckResult = CheckResult(CheckStatus.UNKNOWN, Message("not run yet", "尚未运行"))
     last_run_at: float = 0.0
     consecutive_failures: int = 0
     consecutive_successes: int = 0

@@ -203,9 +203,9 @@ class Event:
     incident: IncidentSummary | None = None
     subject: str = ""
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self, with_chinese: bool = False) -> dict[str, Any]:
         """Return the JSON of the events file and of `GET /events`, without empty optional fields."""
-        values = to_json_data(self)
+        values = to_json_data(self, with_chinese)
         required = ("target", "reason", "message")
         return {name: value for name, value in values.items() if value not in ("", None) or name in required}
 

@@ -23,6 +23,7 @@ from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.message import Message
 from yrnode.model.protection import MissingProtections
 from yrnode.model.rank_start import RankStart
 from yrnode.model.rendered import RestartSettings, RevisionView
@@ -288,7 +289,7 @@ class MountOutage:
     recovered_by: float = 0.0
 
     def __str__(self) -> str:
-        return f"{self.key} (no answer from mount {self.mount})"
+        return Message("{} (no answer from mount {})", "{}（挂载点 {} 无响应）", self.key, self.mount)
 
 
 @dataclass(frozen=True)

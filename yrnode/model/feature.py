@@ -7,15 +7,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from yrnode.model.message import Message
+
 READ_PERIOD_S = 2.0
 """How often the daemon reads the log and the circuit breaker of a rank."""
 
 
 class Feature(Enum):
-    CACHE = "external cache"
-    TRANSFER = "KV transfer"
-    EVENTS = "publisher of KV events"
-    STANDBY = "standby"
+    CACHE = Message("external cache", "外部缓存")
+    TRANSFER = Message("KV transfer", " KV 传输")
+    EVENTS = Message("publisher of KV events", " KV 事件发布")
+    STANDBY = Message("standby", "待命进程")
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Any
 
+from yrnode.model.message import CHINESE_SUFFIX, to_chinese
+
 FORMAT = 2
 """Additions keep the number. Data with a higher one is left unchanged."""
 FORMAT_KEY = "format"
@@ -36,14 +38,23 @@ def is_member_name(value: object) -> bool:
     return isinstance(value, str) and _MEMBER_NAME.fullmatch(value) is not None
 
 
-def to_json_data(value: Any) -> Any:
-    """Convert a record to dicts and lists."""
+def to_json_data(value: Any, with_chinese: bool = False) -> Any:
+    """Convert a record to dicts and lists. `with_chinese` adds the Chinese form of each field with messages."""
     if isinstance(value, Enum):
         return value.value
     if value is None or isinstance(value, (str, int, float)):
         return value
     if isinstance(value, Mapping):
-        return {to_json_data(key): to_json_data(item) for key, item in value.items()}
+        return {to_json_data(key): to_json_data(item, with_chinese) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return [to_json_data(item) for item in value]
-    return {name: to_json_data(item) for name, item in vars(value).items()}
+        return [to_json_data(item, with_chinese) for item in value]
+    data = {}
+    for name, item in vars(value).items():
+        data[name] = to_json_data(item, with_chinese)
+        if with_chinese and isinstance(item, str | tuple) and (chinese := _convert_texts(item)) != item:
+            data[name + CHINESE_SUFFIX] = to_json_data(chinese)
+    return data
+
+
+def _convert_texts(value: str | tuple[object, ...]) -> object:
+    return tuple(map(to_chinese, value)) if isinstance(value, tuple) else to_chinese(value)

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
+from yrnode.model.message import Message, place_on_node
+
 OPERATOR_VARIABLE = "YRNODE_OPERATOR"
 """`USER@MACHINE` of the operator, for a command that was forwarded. The command sends it in `OPERATOR_HEADER`."""
 OPERATOR_HEADER = "Yrnode-Operator"
@@ -38,7 +40,9 @@ class Requester:
 
     def describe(self, node: str) -> str:
         """Return the user and the machine, for a record of this node."""
-        return f"{self.operator} via {node}" if self.operator else f"{self.user} on {node}"
+        if self.operator:
+            return Message("{} via {}", "{}（经由 {}）", self.operator, node)
+        return place_on_node(self.user, node)
 
 
 def parse_operator(encoded: str) -> str:
@@ -48,7 +52,7 @@ def parse_operator(encoded: str) -> str:
     """
     user, _, machine = unquote(encoded).rpartition("@")
     parts = ("".join(map(_clean_character, part[:_MAX_OPERATOR_PART])) for part in (user, machine))
-    return " on ".join(parts) if user and machine else ""
+    return place_on_node(*parts) if user and machine else ""
 
 
 def _clean_character(character: str) -> str:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from yrnode.model.cause import Cause
 from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, WallTime, truncate_fields
+from yrnode.model.message import Message, place_on_node
 from yrnode.model.revision import RevisionReport
 from yrnode.model.start_history import StartHistory
 
@@ -103,7 +104,7 @@ class PoisonRequest:
     incident: Name
 
     def __str__(self) -> str:
-        return f"{self.request_id} of client {self.client}"
+        return Message("{} of client {}", "{}（客户端 {}）", self.request_id, self.client)
 
 
 @dataclass(frozen=True)
@@ -176,7 +177,7 @@ class Affected:
     node: Name = ""
 
     def __str__(self) -> str:
-        return f"{self.name} on {self.node}" if self.node else self.name
+        return place_on_node(self.name, self.node) if self.node else self.name
 
 
 @dataclass(frozen=True)

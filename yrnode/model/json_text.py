@@ -25,6 +25,15 @@ def parse_object(text: str | bytes) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
+def format_json_line(value: object) -> str:
+    """Return JSON that escapes only unprintable characters.
+
+    An escape ends with letters or digits, which would hide a following address or secret from the redaction.
+    """
+    text = json.dumps(value, ensure_ascii=False)
+    return text if text.isprintable() else "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
+
+
 def decode_body(body: bytes) -> Any:
     """Return the JSON of a body, or else its text."""
     return parse_json_or(body, body.decode("utf-8", "replace"))

@@ -1,4 +1,3 @@
-# ruff: noqa: RUF001
 """The common errors of vLLM, CANN and HCCL: what each means, whose fault it is, and what an operator can do."""
 
 from __future__ import annotations

@@ -29,8 +29,8 @@ Id = Annotated[int, Ge(0), Lt(2**64)]
 
 def truncate_text(text: str) -> str:
     """Return the text as it can be saved: at most MAX_TEXT_LENGTH characters, and valid in UTF-8."""
-    if not text.isascii():
-        text = text.encode("utf-8", "backslashreplace").decode()
+    if not text.isascii() and (valid := text.encode("utf-8", "backslashreplace").decode()) != text:
+        text = valid
     return shorten_text(text, MAX_TEXT_LENGTH)
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from yrnode.model.message import Message
+
 
 class Protection(Enum):
-    OWN_KEYS = "cache keys that identify its model"
-    FAILED_LOADS = "the handling of failed cache loads"
-    FAILED_TRANSFERS = "the check of KV transfers"
+    OWN_KEYS = Message("cache keys that identify its model", "能区分模型的缓存键")
+    FAILED_LOADS = Message("the handling of failed cache loads", "缓存加载失败的处理")
+    FAILED_TRANSFERS = Message("the check of KV transfers", "KV 传输校验")
 
 
 @dataclass(frozen=True)

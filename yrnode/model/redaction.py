@@ -108,7 +108,14 @@ class Redactor:
         self._known = LinePattern(re.compile("|".join(patterns))) if patterns else None
 
     def __call__(self, text: str) -> str:
-        """Return the redacted text, which is also valid in UTF-8: file names may contain single surrogates."""
+        """Return the redacted text, which is also valid in UTF-8: file names may contain single surrogates.
+
+        A `Message` keeps its Chinese form only if it has no secret.
+        """
+        redacted = self._redact(text)
+        return text if redacted == text else redacted
+
+    def _redact(self, text: str) -> str:
         text = text.encode("utf-8", "backslashreplace").decode()
         if self._known is not None:
             text = self._known.replace_matches(lambda _: REDACTED, text, find_texts(text, self._forms))

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address
 
 from yrnode.model.incident import NodeTime
 from yrnode.model.limits import Count, Name, Text, WallTime
+from yrnode.model.message import Message
 from yrnode.model.revision import Revision
 
 REPLACEMENTS = "replacements"
@@ -47,8 +48,8 @@ class Replacement:
     requested_by: Text = ""
 
     def describe(self) -> str:
-        origin = f"requested by {self.requested_by}" if self.requested_by else "automatic"
-        return f"{self.new} has its roles now ({origin})"
+        origin = Message("requested by {}", "由 {} 请求", self.requested_by) if self.requested_by else "automatic"
+        return Message("{} has its roles now ({})", "其角色已由 {} 接替（{}）", self.new, origin)
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from yrnode.model.flag_check import FlagCheck
 from yrnode.model.formats import OpenEnum
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
+from yrnode.model.message import Message
 
 FIRST_READING = "0.1.0"
 SECOND_READING = "0.2.0"
@@ -126,7 +127,7 @@ def get_number(revision: str) -> int:
 
 
 def name_revision(revision: str) -> str:
-    return f"revision {get_number(revision)}"
+    return Message("revision {}", "修订版本 {}", get_number(revision))
 
 
 @dataclass(frozen=True)

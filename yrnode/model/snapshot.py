@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, fields
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, FactView, WriteRejection
 from yrnode.model.incident import Incident, IncidentSummary, LateFault
+from yrnode.model.message import Message
 from yrnode.model.npu import NpuSample
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
@@ -15,7 +16,7 @@ from yrnode.model.routing import DrainStatus
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.traffic import RelayCounts, RelayUsage
 
-ETCD_UNREACHABLE = Cause(Reason.ETCD_UNAVAILABLE, "etcd unreachable")
+ETCD_UNREACHABLE = Cause(Reason.ETCD_UNAVAILABLE, Message("etcd unreachable", "etcd 不可达"))
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,9 @@ So `MB` means the same here, `GB` is 1024 MB, and `MiB` and `GiB` are other spel
 import re
 from decimal import Decimal
 from fractions import Fraction
+from itertools import pairwise
+
+from yrnode.model.message import Message
 
 DURATION_PATTERN = r"^[0-9]+(\.[0-9]+)?(ms|s|m|h)$"
 SIZE_PATTERN = r"^[0-9]+(\.[0-9]+)?(B|KB|MB|GB|TB|KiB|MiB|GiB|TiB)$"
@@ -15,6 +18,12 @@ SIZE_PATTERN = r"^[0-9]+(\.[0-9]+)?(B|KB|MB|GB|TB|KiB|MiB|GiB|TiB)$"
 MB = 1024 * 1024
 _MAX_DURATION_S = 366 * 24 * 3600.0
 _MAX_SIZE = 1 << 60
+_SPAN_UNITS = (
+    (86400, Message("d", "天")),
+    (3600, Message("h", "小时")),
+    (60, Message("min", "分")),
+    (1, Message("s", "秒")),
+)
 _SECONDS = {"h": Fraction(3600), "m": Fraction(60), "s": Fraction(1), "ms": Fraction(1, 1000)}
 _BYTES = {"TB": 1 << 40, "GB": 1 << 30, "MB": MB, "KB": 1 << 10, "B": 1}
 _LENGTH = re.compile(r"^(\d+(?:\.\d+)?)([kKmMgG]?)$")
@@ -61,11 +70,12 @@ def format_duration(seconds: float) -> str:
 def format_time_span(seconds: float) -> str:
     """Format a time in its two largest units: "2 min 10 s"."""
     seconds = max(int(seconds), 0)
-    for unit, size, smaller_unit, smaller in (("d", 86400, "h", 3600), ("h", 3600, "min", 60), ("min", 60, "s", 1)):
+    for (size, unit), (smaller, smaller_unit) in pairwise(_SPAN_UNITS):
         if seconds >= size:
             count = seconds % size // smaller
-            return f"{seconds // size} {unit}" + (f" {count} {smaller_unit}" if count else "")
-    return f"{seconds} s"
+            span = f"{seconds // size} " + unit
+            return span + f" {count} " + smaller_unit if count else span
+    return Message("{} s", "{} 秒", seconds)
 
 
 def parse_size(value: object) -> int:

@@ -20,6 +20,7 @@ from typing import Any
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.limits import truncate_text
+from yrnode.model.message import Message
 from yrnode.model.snapshot import NodeProblem
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
@@ -97,7 +98,11 @@ class BackgroundTasks:
         delay_s = compute_backoff(MIN_DELAY_S, MAX_DELAY_S, failure.count)
         may_restart = critical and failure.count == 1 and now - self._started_at >= MIN_UPTIME_S
         restarts = may_restart and self._restart_daemon()
-        next_step = "restarting yrnode; components keep running" if restarts else f"retrying in {delay_s:g} s"
+        next_step = (
+            Message("restarting yrnode; components keep running", "正在重启 yrnode；组件继续运行")
+            if restarts
+            else Message("retrying in {:g} s", "{:g} 秒后重试", delay_s)
+        )
         self._emit_failure(name, error, next_step, EventType.TASK_FAILED)
         return None if restarts else delay_s
 
@@ -120,19 +125,26 @@ class BackgroundTasks:
             loop.default_exception_handler(context)
 
     def describe_error(self, error: BaseException | None) -> str:
-        text = "it exited unexpectedly" if error is None else f"{type(error).__name__}: {error}"
+        text = Message("it exited unexpectedly", "意外退出") if error is None else f"{type(error).__name__}: {error}"
         return truncate_text(self._node_state.redact(text))
 
     def _emit_failure(self, name: str, error: BaseException | None, next_step: str, event: EventType) -> None:
         log.error("task %r failed", name, exc_info=error)
         if self._events is not None:
-            cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} failed: {self.describe_error(error)}; {next_step}")
+            cause = Cause(
+                Reason.INTERNAL_ERROR,
+                Message(
+                    "task {!r} failed: {}; {}", "任务 {!r} 失败：{}；{}", name, self.describe_error(error), next_step
+                ),
+            )
             self._events.emit("yrnode", event, cause)
 
 
 def count_failure(previous: NodeProblem | None, name: str, error: str, now: float) -> NodeProblem:
     """Return the problem of a task or step that has failed once more."""
-    cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", error)
+    cause = Cause(
+        Reason.INTERNAL_ERROR, Message("task {!r} of yrnode failed", "yrnode 的任务 {!r} 失败", name), error
+    )
     return NodeProblem(cause, now, count=previous.count + 1 if previous else 1, failed_at=now)
 
 
@@ -166,7 +178,7 @@ def continue_after_error(name: str) -> Iterator[None]:
     try:
         yield
     except Exception as e:
-        report_error(name, e, "continuing without it")
+        report_error(name, e, Message("continuing without it", "已跳过并继续运行"))
 
 
 def start_once(name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -174,7 +186,7 @@ def start_once(name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]
 
     def report_result(task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()):
-            report_error(name, error, "continuing without it")
+            report_error(name, error, Message("continuing without it", "已跳过并继续运行"))
 
     task = asyncio.create_task(work, name=name)
     task.add_done_callback(report_result)

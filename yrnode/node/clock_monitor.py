@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import unknown
 from yrnode.model.event import EventType
+from yrnode.model.message import Message
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
@@ -60,15 +61,23 @@ class ClockMonitor:
             self._node_state.wall_offset_s = now.wall - now.monotonic
             self._node_state.clock_changes += 1
         if abs(moved_s) >= JUMP_S:
-            self._emit_event(f"wall clock moved by {moved_s:+.0f} s; components are not affected")
+            self._emit_event(
+                Message(
+                    "wall clock moved by {:+.0f} s; components are not affected",
+                    "系统时钟跳变 {:+.0f} 秒；组件不受影响",
+                    moved_s,
+                )
+            )
         if suspended_s >= JUMP_S:
-            reason = f"machine suspended for {suspended_s:.0f} s"
+            reason = Message("machine suspended for {:.0f} s", "主机挂起了 {:.0f} 秒", suspended_s)
         elif elapsed_s >= STALL_THRESHOLD_S:
-            reason = f"yrnode stalled for {elapsed_s:.0f} s"
+            reason = Message("yrnode stalled for {:.0f} s", "yrnode 停顿了 {:.0f} 秒", elapsed_s)
         else:
             return now.monotonic >= self._rechecked_at
-        self._emit_event(f"{reason}; check results discarded")
-        self._node_state.discard_check_results(unknown(f"{reason}; not checked since"), elapsed_s)
+        self._emit_event(Message("{}; check results discarded", "{}；已丢弃检查结果", reason))
+        self._node_state.discard_check_results(
+            unknown(Message("{}; not checked since", "{}；此后尚未检查", reason)), elapsed_s
+        )
         self._node_state.resumed_at = now.monotonic
         self._rechecked_at = now.monotonic + RECHECK_PERIOD_S
         return False

@@ -11,6 +11,7 @@ from functools import partial
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.lifecycle import WITH_PROCESS
+from yrnode.model.message import Message
 from yrnode.model.named_key import NamedKey, NamedKeys, select_news
 from yrnode.node import background
 from yrnode.node.key_files import KeyFiles
@@ -131,7 +132,11 @@ class KeySync:
 
     def _report_damage(self) -> None:
         problems = {
-            path.name: Cause(Reason.UNREADABLE_KEYS, f"the named keys in {path} are unreadable", why)
+            path.name: Cause(
+                Reason.UNREADABLE_KEYS,
+                Message("the named keys in {} are unreadable", "无法读取 {} 中的命名密钥", path),
+                why,
+            )
             for path, why in self.files.damaged.items()
         }
         report_problems(self.node_state, self.events, "named keys", problems)

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.message import Message
 from yrnode.model.snapshot import NodeProblem
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
@@ -35,5 +36,5 @@ def report_problems(state: NodeState, events: EventLog | None, source: str, foun
     for subject in sorted(present.keys() - previous.keys()):
         events.emit("node", EventType.CHECK_FAILED, present[subject].cause, subject=source)
     for subject in sorted(previous.keys() - present.keys()):
-        ended = Cause(Reason.RECOVERED, f"over: {previous[subject].cause.describe()}")
+        ended = Cause(Reason.RECOVERED, Message("over: {}", "已结束：{}", previous[subject].cause.describe()))
         events.emit("node", EventType.CHECK_PASSED, ended)

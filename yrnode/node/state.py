@@ -21,6 +21,7 @@ from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import FaultReport, LateFault
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.message import Message
 from yrnode.model.named_key import NamedKeys
 from yrnode.model.protection import MissingProtections
 from yrnode.model.redaction import Redactor, shorten_text
@@ -396,4 +397,4 @@ class NodeState(NodeView):
         self.groups = {**self.groups, view.name: view}
 
 
-SHUTDOWN_CAUSE = Cause(Reason.SHUTDOWN, "yrnode is shutting down")
+SHUTDOWN_CAUSE = Cause(Reason.SHUTDOWN, Message("yrnode is shutting down", "yrnode 正在停止"))

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterator
 
 from yrnode.model.event import EventType
+from yrnode.model.message import Message
 from yrnode.node import background
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
@@ -24,7 +25,9 @@ class StepErrors:
             yield
         except Exception as e:
             self._errors[step] = background.describe_error(e)
-            background.report_error(step, e, "continuing without it", EventType.RECONCILE_FAILED)
+            background.report_error(
+                step, e, Message("continuing without it", "已跳过并继续运行"), EventType.RECONCILE_FAILED
+            )
 
     def update_failures(self, now: float) -> None:
         """Report the steps that have failed, at the end of each reconcile."""

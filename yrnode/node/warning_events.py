@@ -14,6 +14,7 @@ from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView, Connection
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.components.component import get_loss
@@ -87,7 +88,12 @@ class WarningEvents:
         observed_s = min(progress.elapsed_s, snapshot.now - snapshot.resumed_at)
         if replace(progress, elapsed_s=observed_s).is_slow:
             self._reported.add(key)
-            message = f"{progress.elapsed_s:.0f} s so far, typically {progress.typical_s:.0f} s; no action taken"
+            message = Message(
+                "{:.0f} s so far, typically {:.0f} s; no action taken",
+                "已耗时 {:.0f} 秒，通常为 {:.0f} 秒；未采取措施",
+                progress.elapsed_s,
+                progress.typical_s,
+            )
             cause = Cause(Reason.CHECK_FAILED, message, progress.activity)
             self._emit_event(component, EventType.STARTING_SLOWLY, cause)
 
@@ -112,7 +118,11 @@ class WarningEvents:
         for node, absence in snapshot.absent_nodes.items():
             if absence.connection is Connection.NO_ANSWER and node not in self._silent_nodes:
                 self._silent_nodes.add(node)
-                message = f"no response; its groups stop if that lasts {snapshot.settings.network_timeout_s:g} s"
+                message = Message(
+                    "no response; its groups stop if that lasts {:g} s",
+                    "无响应；若持续 {:g} 秒，其所在的组将停止",
+                    snapshot.settings.network_timeout_s,
+                )
                 self._events.emit(node, EventType.NODE_UNREACHABLE, Cause(Reason.NODE_LOST, message))
         for node in [node for node in self._silent_nodes if node in snapshot.cluster.nodes]:
             self._silent_nodes.remove(node)
@@ -125,7 +135,9 @@ class WarningEvents:
             self._unready_since = snapshot.now
         if self._is_ready and not was_ready:
             lost = ", ".join(c.name for c in snapshot.components.values() if get_loss(c, snapshot))
-            message = f"after {snapshot.now - self._unready_since:.1f} s" + (lost and f", but without {lost}")
+            message = Message("after {:.1f} s", "历时 {:.1f} 秒", snapshot.now - self._unready_since) + (
+                lost and Message(", but without {}", "，但缺少 {}", lost)
+            )
             cause = Cause(Reason.READY, message)
             self._events.emit("yrnode", EventType.NODE_READY, cause)
         elif was_ready and not self._is_ready and not snapshot.shutting_down:

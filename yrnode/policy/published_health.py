@@ -14,6 +14,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem, RankFault
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
+from yrnode.model.message import Message
 from yrnode.model.routing import RouterStatus
 from yrnode.policy.cluster import images, operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
@@ -121,7 +122,15 @@ def limit_problems(problems: tuple[Problem, ...], node: str) -> tuple[Problem, .
     withheld = [problem for problem in further if problem.cause.reason is Reason.RESTART_WITHHELD]
     if not (omitted := [problem for problem in further if problem not in withheld]):
         return problems
-    cause = Cause(Reason.DEGRADED, f"further problems, which yrnode status shows there: {len(omitted)}", node=node)
+    cause = Cause(
+        Reason.DEGRADED,
+        Message(
+            "further problems, which yrnode status shows there: {}",
+            "另有 {} 个问题，请在该节点上用 yrnode status 查看",
+            len(omitted),
+        ),
+        node=node,
+    )
     return *problems[:MAX_PUBLISHED_PROBLEMS], *withheld, Problem(cause, omitted[0].since)
 
 
@@ -192,16 +201,19 @@ def _find_blocker(component: ComponentView, facts: Facts) -> Cause | None:
     is_waiting = state is ComponentState.STOPPED and facts.now - component.since >= REVISION_BLOCKED_AFTER_S
     blocker = find_revision_blocker(component, facts) if is_waiting else ""
     if blocker and blocker in describe_start_blockers(component, facts):
-        return Cause(Reason.REVISION_BLOCKED, f"waits for {blocker}")
+        return Cause(Reason.REVISION_BLOCKED, Message("waits for {}", "正在等待：{}", blocker))
     if component.spec.group is not None or state in PAST_STARTUP:
         return None
     if (request := component.stop_request) is not None and request.reason is Reason.OPERATOR:
-        return Cause(Reason.OPERATOR, "stopped by an operator", request.message)
+        return Cause(Reason.OPERATOR, Message("stopped by an operator", "已被手动停止"), request.message)
     if state is ComponentState.FAILED and cause is not None and cause.reason is not Reason.GROUP:
         return explain_giving_up(cause)
     if component.failure_count >= REPEATED_FAILURES and (last := component.last_failure) and component.last_fault:
-        message = (
-            f"{component.failure_count} consecutive failures; the last one: {last.cause.describe(component.name)}"
+        message = Message(
+            "{} consecutive failures; the last one: {}",
+            "已连续失败 {} 次；最近一次：{}",
+            component.failure_count,
+            last.cause.describe(component.name),
         )
         return Cause(Reason.REPEATED_FAILURES, message, last.cause.detail)
     return None
@@ -256,7 +268,12 @@ def _find_warning(component: ComponentView, facts: Facts) -> Problem | None:
     if name == escalation.COMPLETION_CHECK and not escalation.is_refuted(facts):
         return None
     detail = component.checks[name].last_result.detail
-    cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name in _CHECKS_OF_OTHER_NODES)
+    cause = Cause(
+        Reason.CHECK_WARNING,
+        Message("check {} fails", "{} 检查失败", name),
+        detail,
+        is_symptom=name in _CHECKS_OF_OTHER_NODES,
+    )
     return create_problem(cause, component.name, since, facts)
 
 

@@ -9,6 +9,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.layout import ROUTER
+from yrnode.model.message import Message
 from yrnode.policy.components import cache, component
 from yrnode.policy.group import serving
 from yrnode.policy.ranks import engine_recovery
@@ -25,7 +26,11 @@ def find_withheld_restarts(facts: Facts) -> dict[str, Cause]:
     usual = replace(facts, settings=replace(facts.settings, only_exits=False))
     found: dict[str, Cause] = {}
     for target, cause in (*_list_failures(facts, usual), *_list_escalation_steps(usual)):
-        message = f"would be restarted without restarts.only_exits: {cause.describe(target)}"
+        message = Message(
+            "would be restarted without restarts.only_exits: {}",
+            "若未开启 restarts.only_exits，本应重启：{}",
+            cause.describe(target),
+        )
         found.setdefault(target, Cause(Reason.RESTART_WITHHELD, message, cause.detail, target))
     return found
 

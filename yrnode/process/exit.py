@@ -6,6 +6,8 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from yrnode.model.message import Message
+
 
 @dataclass(frozen=True)
 class ProcessExit:
@@ -19,10 +21,14 @@ class ProcessExit:
         """Describe the end as a predicate: "was killed by SIGKILL"."""
         if self.signal is not None:
             try:
-                return f"was killed by {signal.Signals(self.signal).name}"
+                return Message("was killed by {}", "被 {} 终止", signal.Signals(self.signal).name)
             except ValueError:
-                return f"was killed by signal {self.signal}"
-        return "exited with an unknown code" if self.code is None else f"exited with code {self.code}"
+                return Message("was killed by signal {}", "被信号 {} 终止", self.signal)
+        return (
+            Message("exited with an unknown code", "退出，退出码未知")
+            if self.code is None
+            else Message("exited with code {}", "退出，退出码 {}", self.code)
+        )
 
 
 OnExit = Callable[[ProcessExit], None]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from yrnode.model.cause import Reason
+from yrnode.model.message import Message
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.process import directories, instance_output, instance_token, process_table
 from yrnode.process.exit import OnExit
@@ -77,7 +78,14 @@ def launch_instance(
     instance that a later yrnode must not adopt yet.
     """
     if spec.account is not None and spec.account.uid < 0:
-        raise LaunchError(f"cannot start {spec.argv[0]}: this host has no user {spec.account.name}")
+        raise LaunchError(
+            Message(
+                "cannot start {}: this host has no user {}",
+                "无法启动 {}：本机没有用户 {}",
+                spec.argv[0],
+                spec.account.name,
+            )
+        )
     argv = [values.get(argument, argument) for argument in spec.argv]
     path = record_path or get_record_path(owner.run_dir, spec.name)
     try:
@@ -104,9 +112,11 @@ def launch_instance(
         with contextlib.suppress(OSError):
             path.unlink()
         problem = f"{e.strerror} ({e.filename})" if isinstance(e, OSError) else str(e)
-        raise LaunchError(f"cannot start {argv[0]}: {problem}", e) from e
+        raise LaunchError(Message("cannot start {}: {}", "无法启动 {}：{}", argv[0], problem), e) from e
     if process is None:
-        raise LaunchError(f"cannot start {argv[0]}: its process has disappeared")
+        raise LaunchError(
+            Message("cannot start {}: its process has disappeared", "无法启动 {}：其进程已消失", argv[0])
+        )
     process_id = ProcessId.from_process(process)
     main = None if spec.uses_launcher else process_id
     record = replace(record, launcher=process_id, main=main, log_file=(file.st_dev, file.st_ino))
@@ -117,7 +127,15 @@ def launch_instance(
         kill_until_gone(lambda: [process] if process_table.is_running(process) else [])
         with contextlib.suppress(ChildProcessError):
             os.waitpid(process.pid, os.WNOHANG)
-        raise LaunchError(f"cannot start: its record cannot be written: {e.strerror} ({e.filename})", e) from e
+        raise LaunchError(
+            Message(
+                "cannot start: its record cannot be written: {} ({})",
+                "无法启动：无法写入其记录：{}（{}）",
+                e.strerror,
+                e.filename,
+            ),
+            e,
+        ) from e
     return Instance(spec, record, path, on_exit), process
 
 

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from yrnode.model.message import Message
 from yrnode.model.redaction import redact_service, shorten_text
 from yrnode.model.secrets import redact_argv
 
@@ -61,7 +62,7 @@ class ProcessInfo:
         return self.pid == self.session_id
 
     def __str__(self) -> str:
-        return f"pid {self.pid} ({self.comm}, state {self.state})"
+        return Message("pid {} ({}, state {})", "pid {}（{}，状态 {}）", self.pid, self.comm, self.state)
 
 
 def read_process(pid: int) -> ProcessInfo | None:
@@ -232,8 +233,8 @@ def describe_process(pid: int | None) -> str:
     A pid of None, 0 or -1 means that the kernel does not show the process.
     """
     if pid is None or pid <= 0:
-        return "a process that cannot be seen from here"
-    return f"pid {pid} ({format_command(pid) or 'unknown command'})"
+        return Message("a process that cannot be seen from here", "此处不可见的进程")
+    return Message("pid {} ({})", "pid {}（{}）", pid, format_command(pid) or "unknown command")
 
 
 def format_command(pid: int) -> str:

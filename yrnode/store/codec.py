@@ -14,7 +14,7 @@ from yrnode.model.revision import Revision
 from yrnode.model.substitutes import restore_exact_names
 from yrnode.store.operations import KeyValue
 from yrnode.util.validity import InvalidValueError as InvalidValueError  # noqa: PLC0414  the readers raise it too
-from yrnode.util.validity import encode_valid, get_adapter, make_valid, parse_record
+from yrnode.util.validity import encode_valid, get_adapter, make_valid, parse_record, restore_messages
 
 T = TypeVar("T")
 
@@ -80,9 +80,11 @@ def load_record(kind: type[T], data: object) -> T:
     """Convert a part of a JSON file to a record. Raises InvalidValueError."""
     restore_exact_names(data)
     try:
-        return get_adapter(kind).validate_python(data)
+        record = get_adapter(kind).validate_python(data)
     except ValidationError as e:
         raise _convert_error(e, data) from None
+    restore_messages(record, data)
+    return record
 
 
 def decode_data_id(value: bytes) -> str:
@@ -93,7 +95,7 @@ def decode_data_id(value: bytes) -> str:
 
 
 def _convert_record(record: object) -> Any:
-    data = to_json_data(record)
+    data = to_json_data(record, with_chinese=True)
     data.pop(_NOT_STORED, None)
     return data
 

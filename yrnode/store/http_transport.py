@@ -12,6 +12,7 @@ from typing import TypeVar
 import aiohttp
 
 from yrnode.model.json_text import parse_json_or, parse_object
+from yrnode.model.message import Message
 from yrnode.model.redaction import shorten_text
 from yrnode.store import wire
 from yrnode.store.errors import ResponseTooLong, StoreOverloaded, StoreUnavailable
@@ -99,7 +100,7 @@ class _HttpWatch(WatchStream):
             with _convert_errors(self.endpoint, "watch"):
                 chunk = await self.response.content.readany()
             if not chunk:
-                raise StoreUnavailable(self._format_error("the connection was closed"))
+                raise StoreUnavailable(self._format_error(Message("the connection was closed", "连接已关闭")))
             self._buffer += chunk
             if len(self._buffer) > MAX_MESSAGE_BYTES:
                 self.response.close()
@@ -142,7 +143,9 @@ def _convert_errors(endpoint: str, path: str) -> Iterator[None]:
         yield
     except (aiohttp.ClientError, OSError) as error:
         was_not_sent = isinstance(error, (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError))
-        text = (
-            "no response in time" if isinstance(error, asyncio.TimeoutError) else str(error) or type(error).__name__
-        )
+        text = str(error) or type(error).__name__
+        if isinstance(error, asyncio.TimeoutError):
+            text = Message("no response in time", "响应超时")
+        elif isinstance(getattr(error, "os_error", None), ConnectionRefusedError):
+            text = Message(text, "连接被拒绝")
         raise StoreUnavailable(format_error(endpoint, path, text), was_not_sent=was_not_sent) from error

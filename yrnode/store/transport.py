@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from yrnode.model.message import Message
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import (
@@ -313,7 +314,8 @@ def create_rejection(endpoint: str, path: str, code: int, text: str) -> StoreRej
 
 def format_error(endpoint: str, path: str, text: str) -> str:
     """Format the message of an error as one line."""
-    return f"etcd {endpoint} {path}: {' '.join(text.split())}"
+    line = text if isinstance(text, Message) else " ".join(text.split())
+    return Message("etcd {} {}: {}", "etcd {} {}：{}", endpoint, path, line)
 
 
 def _is_login_required(error: StoreRejected) -> bool:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from yrnode.model.event import Event
 from yrnode.model.formats import FORMAT, FORMAT_KEY
+from yrnode.model.json_text import format_json_line
 from yrnode.model.limits import END
 from yrnode.util.failure_counts import DROPS, FAILURES
 from yrnode.util.synced_files import replace_file, sync_directory
@@ -45,9 +46,9 @@ def parse_event(line: bytes) -> Event:
 
 
 def format_event_line(event: Event) -> bytes:
-    valid = json.loads(encode_valid(Event, {**event.to_dict(), FORMAT_KEY: FORMAT}))
+    valid = json.loads(encode_valid(Event, {**event.to_dict(with_chinese=True), FORMAT_KEY: FORMAT}))
     # `read_selected_events` searches a line in this layout.
-    return json.dumps(valid).encode() + b"\n"
+    return format_json_line(valid).encode() + b"\n"
 
 
 def _find_event(line: bytes) -> Event | None:

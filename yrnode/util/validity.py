@@ -12,11 +12,14 @@ import logging
 import math
 import re
 from collections.abc import Sequence
+from dataclasses import is_dataclass
 from functools import lru_cache
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from yrnode.model.limits import truncate_text
+from yrnode.model.message import CHINESE_SUFFIX, Message
 from yrnode.model.redaction import shorten_text
 from yrnode.model.substitutes import EXACT_PREFIX, restore_exact_names
 
@@ -25,6 +28,7 @@ log = logging.getLogger("yrnode.node")
 T = TypeVar("T")
 
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {}
+_END_OF_CHINESE_KEY = f'{CHINESE_SUFFIX}"'.encode()
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
@@ -42,11 +46,40 @@ def get_adapter(kind: type[T]) -> TypeAdapter[T]:
 def parse_record(kind: type[T], text: bytes) -> T:
     """Convert a JSON text to a record, and ignore unknown fields. Raises ValidationError."""
     record = get_adapter(kind).validate_json(text, strict=True)
-    if EXACT_PREFIX.encode() not in text:
-        return record
-    data = json.loads(text)
-    restore_exact_names(data)
-    return get_adapter(kind).validate_json(json.dumps(data), strict=True)
+    if EXACT_PREFIX.encode() in text:
+        data = json.loads(text)
+        restore_exact_names(data)
+        record = get_adapter(kind).validate_json(json.dumps(data), strict=True)
+    if _END_OF_CHINESE_KEY in text:
+        restore_messages(record, json.loads(text))
+    return record
+
+
+def restore_messages(record: Any, data: Any) -> None:
+    """Turn the texts of a new record into messages, where its JSON data has their Chinese forms."""
+    if isinstance(data, list) and isinstance(record, tuple | list):
+        for part, item in zip(record, data, strict=False):
+            restore_messages(part, item)
+    elif isinstance(data, dict) and isinstance(record, dict):
+        for key, part in record.items():
+            restore_messages(part, data.get(key))
+    elif isinstance(data, dict) and is_dataclass(record):
+        for name in data.keys() & vars(record).keys():
+            part = getattr(record, name)
+            chinese = data.get(name + CHINESE_SUFFIX)
+            if chinese is not None:
+                object.__setattr__(record, name, _add_chinese(part, chinese))
+            elif isinstance(data[name], dict | list):
+                restore_messages(part, data[name])
+
+
+def _add_chinese(english: object, chinese: object) -> object:
+    """Return a text or a tuple of texts as messages. A Chinese form of another shape is ignored."""
+    if isinstance(english, str) and isinstance(chinese, str):
+        return Message(english, truncate_text(chinese))
+    if isinstance(english, tuple) and isinstance(chinese, list) and len(english) == len(chinese):
+        return tuple(map(_add_chinese, english, chinese))
+    return english
 
 
 def make_valid(kind: type, data: Any) -> Any:

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.incidents.low_resources import list_fullest_uses, mark_low
 from yrnode.explain.incidents.node_health import build_health
-from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
+from yrnode.model.cause import Cause, Reason, Variant
 from yrnode.model.facts import MountOutage
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.lifecycle import ComponentState
@@ -156,7 +156,17 @@ def test_the_advice_follows_the_error(tmp_path, monkeypatch, number, free_blocks
 
 
 def test_processes_that_survive_sigkill_are_one_problem_that_needs_a_reboot():
-    causes = (Cause(Reason.LEFTOVERS, f"{SURVIVES_KILL}: pid {n}", "", f"rank/serve/{n}", "n1") for n in (0, 1))
+    causes = (
+        Cause(
+            Reason.LEFTOVERS,
+            f"did not exit after SIGKILL: pid {n}",
+            "",
+            f"rank/serve/{n}",
+            "n1",
+            variant=Variant.SURVIVOR,
+        )
+        for n in (0, 1)
+    )
     problems = tuple(Problem(cause, NodeTime("n1", 1.0), ("serve",)) for cause in causes)
     status = get_status(add_health(cluster(stopping(fault("n1"))), "n1", problems=problems))
     assert [problem["kind"] for problem in status["problems"]] == ["leftovers"]
@@ -174,7 +184,10 @@ def test_a_leftover_that_cannot_be_removed_from_a_reported_disk_is_no_further_pr
 @pytest.mark.parametrize("is_mount_silent", [False, True])
 def test_a_process_that_waits_for_a_silent_mount_needs_no_reboot(is_mount_silent):
     rank = view(
-        RANKS[0], ComponentState.STOPPING, since=1.0, cause=Cause(Reason.LEFTOVERS, f"{SURVIVES_KILL}: pid 1")
+        RANKS[0],
+        ComponentState.STOPPING,
+        since=1.0,
+        cause=Cause(Reason.LEFTOVERS, "did not exit after SIGKILL: pid 1", variant=Variant.SURVIVOR),
     )
     outages = {"log_dir": MountOutage("log_dir", "/mnt", RANKS, 1.0)} if is_mount_silent else {}
     problems = build_health(cluster(None, rank, mount_outages=outages)).problems

@@ -214,7 +214,7 @@ def test_the_end_in_both_languages():
     texts = [write_text(cluster(), language, Situation("reduced", ("x",))) for language in ("en", "zh")]
     assert texts == [
         "cluster prod: SERVING\nit is over; before: REDUCED, action needed (sent by yrnode, node n0)",
-        "集群 prod：服务正常\n已恢复；此前：服务降级，需要处理（由 n0 上的 yrnode 发送）",  # noqa: RUF001
+        "集群 prod：服务正常\n已恢复；此前：服务降级，需要处理（由 n0 上的 yrnode 发送）",
     ]
 
 

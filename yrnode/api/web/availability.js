@@ -44,9 +44,9 @@ function describeIntervalCause({cause}) {
   if (!cause) return "";
   const {incident, text, node, component, affected, kind} = cause;
   if (lang !== "zh") return [incident, text].filter(Boolean).join(": ");
-  // The text is in English, so the Chinese one is made of the place and the kind.
+  // As in the title of a card, the place and the kind stand for the text.
   const place = node && component ? `${node} 上的 ${component}` : component || (node && `节点 ${node}`);
-  const groups = affected.map((name) => name.replace(/(.+) on (.+)/, "$2 上的 $1")).join("、");
+  const groups = affected.join(comma());
   return [incident, place || groups, t(kind)].filter(Boolean).join("：");
 }
 

@@ -2,7 +2,7 @@
 const MAX_LISTED_CARDS = 5;
 const selectLines = (card, ...roles) => card.lines.filter((line) => roles.includes(line.role));
 const makeAnchor = (heading) => heading.toLowerCase().replace(/[^\p{L}\p{N}_ -]/gu, "").replaceAll(" ", "-");
-const drawDetail = (text) => h("p", {class: "soft"}, drawMessage(text));
+const drawDetail = (text) => h("p", {class: "soft"}, text);
 
 function drawField(label, ...content) {
   return content[0] ? [h("dt", {}, label), h("dd", {}, content)] : null;

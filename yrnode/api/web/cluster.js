@@ -18,7 +18,7 @@ function drawHeadline(state, since, now, lines, isPlanned = false) {
 function drawClusterHeadline({service: headline, at}, now) {
   return drawHeadline(headline.state, headline.since, now, [
     ...Object.entries(headline.parts).map(([name, part]) =>
-      [translateName(name) + colon() + t(part.state), drawMessage(part.detail, bracket)]),
+      [name + colon() + t(part.state), bracket(part.detail)]),
     headline.remaining_s && t("expected ready in about {0}", formatDuration(Math.max(1, headline.remaining_s))),
     ...Object.entries(headline.paused).map(([name, since]) =>
       t("healing of {0} paused for {1}", name === "all" ? t("all components") : name, formatDuration((now - new Date(since)) / 1000))),
@@ -43,7 +43,7 @@ function drawGroups(s) {
       h("div", {class: "facts"}, h("h3", {class: "mono"}, name), drawState(group.state),
         drawFact("generation", group.generation), drawFact("revision", group.revision), drawFact("incident", group.incident)),
       drawProgress(s.groups[name]?.progress),
-      listed.length ? h("p", {class: "soft"}, t("waits for") + colon(), drawMessage(listed.join(", "))) : null);
+      listed.length ? h("p", {class: "soft"}, t("waits for") + colon(), listed.join(comma())) : null);
   })));
 }
 
@@ -76,7 +76,7 @@ function drawNode(names, s) {
       s.nodes[name].is_stopped && drawState("stopped", t("stopped by an operator")),
       Object.entries(phases).map(([group, phase]) => drawState(phase, group + colon() + t(phase))),
       problems.map((kind) => drawState(kind, t(kind).replaceAll("-", " "), "warn"))),
-    peer?.differences.map((line) => h("p", {class: "why warn"}, drawMessage(line))),
+    peer?.differences.map((line) => h("p", {class: "why warn"}, line)),
     isFolded ? h("details", {class: "why"}, h("summary", {}, t("names")), h("p", {class: "mono"}, names.join(" "))) : null);
 }
 
@@ -86,7 +86,7 @@ function drawRouters({routers, router_address: address}) {
   return drawSection("Routers", h("ul", {class: "card rows"}, Object.entries(routers).map(([node, router]) =>
     h("li", {class: "unit", "data-key": node}, drawState(router.state), h("h3", {class: "mono"}, node),
       router.holds_address ? h("span", {class: "facts mono"}, address) : null,
-      router.detail ? h("p", {class: "why soft"}, drawMessage(router.detail)) : null))));
+      router.detail ? h("p", {class: "why soft"}, router.detail) : null))));
 }
 
 function drawNodes(s) {
@@ -98,7 +98,7 @@ function drawMissingNodes(reasons, title = "without {0}") {
   const missing = Object.keys(reasons);
   const names = missing.length > MAX_LISTED_NODES ? t("{0} nodes", missing.length) : missing.join(comma());
   return missing.length > 0 && h("p", {class: "warn"}, t(title, names) + colon(),
-    drawMessage([...new Set(Object.values(reasons))].join("; ")));
+    [...new Set(Object.values(reasons))].join(semicolon()));
 }
 
 function drawOutcome({state, began_at: beganAt, duration_s: seconds}, now) {

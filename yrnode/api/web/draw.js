@@ -35,7 +35,7 @@ function listFailingChecks(component) {
 
 function drawAlert(level, title, lines, key = title) {
   return h("div", {class: "card alert " + level, "data-key": "alert-" + key},
-    h("h3", {}, t(title)), lines.filter(Boolean).map((line) => h("p", {}, drawMessage(line))));
+    h("h3", {}, t(title)), lines.filter(Boolean).map((line) => h("p", {}, line)));
 }
 
 function drawAlerts(s) {
@@ -52,7 +52,7 @@ function drawAlerts(s) {
 function drawCheck(name, check, level) {
   const age = check.age_s === null ? t("not run yet") : formatDuration(check.age_s) + (lang === "zh" ? "" : " ") + t("ago");
   return h("li", {class: "check", "data-key": name}, drawState(check.status, name + colon() + t(check.status), level),
-    h("p", {}, drawMessage(check.detail)), h("span", {class: "soft num"}, age));
+    h("p", {}, check.detail), h("span", {class: "soft num"}, age));
 }
 
 /* `component` needs a state and checks. If it is not running, the results are old. */
@@ -78,7 +78,7 @@ function drawProgress(progress) {
   if (!progress) return null;
   const typical = progress.typical_s === null ? null : t("typically") + " " + formatDuration(progress.typical_s);
   const elapsed = t(progress.operation === "clean" ? "cleaning" : progress.operation) + colon() + formatDuration(progress.elapsed_s);
-  const activity = t(progress.activity) + (progress.percent === null ? "" : colon() + progress.percent + " %");
+  const activity = progress.activity + (progress.percent === null ? "" : colon() + progress.percent + " %");
   const limit = progress.max_limit_s ? t("with progress, at most") + " " + formatDuration(progress.max_limit_s) : null;
   return h("p", {class: "why num", "data-key": "progress"},
     [elapsed, typical, activity, limit].filter(Boolean).join(" · "),
@@ -90,7 +90,7 @@ function drawLastFailure(component) {
   // While the component restarts, its reason has the same text.
   if (!failure || (component.state !== "ready" && component.reason.includes(failure.message))) return null;
   return h("p", {class: "why soft", "data-key": "failure"}, t("last failure") + " ", drawTime(failure.at),
-    colon(), drawMessage(failure.message + (failure.detail ? " [" + failure.detail + "]" : "")));
+    colon(), failure.message + (failure.detail ? " [" + failure.detail + "]" : ""));
 }
 
 /* Logs may have prompts and addresses of clients, so this port, which has no authentication, does not serve them. */
@@ -105,7 +105,7 @@ function drawComponent(name, c, node, now) {
     h("span", {class: "facts"},
       drawFact("pid", c.pid), drawFact("generation", c.generation || null), drawFact("restarts", c.restarts)),
     drawProgress(c.progress),
-    c.reason && c.state !== "ready" ? h("p", {class: "why"}, drawMessage(c.reason)) : null,
+    c.reason && c.state !== "ready" ? h("p", {class: "why"}, c.reason) : null,
     drawLastFailure(c), drawChecks(c), drawLogCommand(name, node));
 }
 
@@ -158,17 +158,17 @@ function drawRouter(router) {
   if (!router) return null;
   return drawSection("Router", h("ul", {class: "card rows"},
     h("li", {"data-key": "url"}, h("span", {class: "mono"}, router.url), " ", h("span", {class: "soft"}, router.kind),
-      router.error ? h("p", {class: "bad"}, drawMessage(router.error)) : null),
+      router.error ? h("p", {class: "bad"}, router.error) : null),
     router.backends.map((b) => h("li", {class: "unit", "data-key": b.node + b.rank}, drawState(b.state),
       h("h3", {class: "mono"}, b.rank), h("span", {class: "for soft"}, b.node + " · " + t(b.role)),
-      h("span", {class: "facts mono"}, b.url), b.reason ? h("p", {class: "why soft"}, drawMessage(b.reason)) : null))));
+      h("span", {class: "facts mono"}, b.url), b.reason ? h("p", {class: "why soft"}, b.reason) : null))));
 }
 
 function drawEvent(event) {
   const {phrase, reason, message} = describeEvent(event);
   return h("li", {class: "event", "data-key": String(event.seq)}, drawTime(event.at * 1000),
     h("p", {}, h("span", {class: "mono"}, event.target), " ", drawState(event.type, phrase),
-      [reason, drawMessage(message)].filter(Boolean).map((part) => [colon(), part])));
+      [reason, message].filter(Boolean).map((part) => [colon(), part])));
 }
 
 function drawEvents(events) {

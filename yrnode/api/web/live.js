@@ -84,7 +84,7 @@ function drawLink() {
 async function fetchJson(path) {
   const controller = new AbortController();
   setTimeout(() => controller.abort(), SILENCE_LIMIT_MS);
-  const response = await fetch(path, {signal: controller.signal});
+  const response = await fetch(`${path}${path.includes("?") ? "&" : "?"}lang=${lang}`, {signal: controller.signal});
   if (!response.ok) throw new Error(response.statusText);
   return response.json();
 }
@@ -122,11 +122,11 @@ async function loadHistory() {
 async function loadAvailability() {
   if (Date.now() < availabilityDueAt || !status || isLost) return;
   availabilityDueAt = Date.now() + AVAILABILITY_PERIOD_MS;
-  const requested = windowSeconds;
+  const [requested, requestedLang] = [windowSeconds, lang];
   const since = Math.max(0, Math.floor((Date.now() - clockOffsetMs) / 1000) - requested);
   try {
     const report = await fetchJson("/availability?since=" + since);
-    if (requested === windowSeconds) availability = report;
+    if (requested === windowSeconds && requestedLang === lang) availability = report;
   } catch {
     availabilityDueAt = 0;
   }
@@ -176,7 +176,7 @@ function connect() {
   source?.close();
   if (document.hidden) return;
   expectStatus();
-  source = new EventSource("/stream");
+  source = new EventSource("/stream?lang=" + lang);
   const receive = (handle) => (message) => {
     handle(JSON.parse(message.data));
     scheduleDraw();
@@ -214,13 +214,16 @@ function reconnect() {
   retryDelayMs = Math.min(retryDelayMs * 2, 15000);
 }
 
+/* The daemon sends its messages in the language, so everything is loaded again. */
 function setLanguage(next) {
   lang = next;
+  availabilityDueAt = trafficDueAt = npusDueAt = 0;
   document.documentElement.lang = lang === "zh" ? "zh-CN" : "en";
   button.textContent = lang === "zh" ? "English" : "中文";
   button.lang = lang === "zh" ? "en" : "zh-CN";
   document.getElementById("skip").textContent = t("Skip to content");
   draw();
+  connect();
 }
 
 function readLanguage() {
@@ -261,4 +264,3 @@ setInterval(() => {
   loadNpus();
 }, 1000);
 setLanguage(readLanguage() ?? (navigator.language.toLowerCase().startsWith("zh") ? "zh" : "en"));
-connect();

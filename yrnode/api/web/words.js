@@ -4,7 +4,7 @@
 const ZH = {
   ...WORDS_ZH,
   // the headline
-  "as of": "更新于", "all components": "所有组件", "original": "英文原文", "stopped by an operator": "已被手动停止",
+  "as of": "更新于", "all components": "所有组件", "stopped by an operator": "已被手动停止",
   "headline-changed": "服务状态变化",
   "expected ready in about {0}": "预计约 {0}后就绪", "healing of {0} paused for {1}": "{0} 的自愈已暂停 {1}",
   "no connection to yrnode on this node; try the page of another node": "无法连接本节点的 yrnode，请尝试打开其他节点的页面。",
@@ -40,9 +40,6 @@ const ZH = {
   "cut-off": "其他节点均无响应，本节点可能已断网",
   "no-report": "缺少 etcd 或其他节点的状态", "Single points of failure": "单点故障",
   "etcd is unavailable: other nodes may have recorded more": "etcd 不可用，其他节点的记录可能更完整。",
-  // states of components and groups, phases
-  "cleaning": "清理残留中",
-  "stopping": "停止中", "backoff": "回退等待中", "running": "运行中", "clean": "无残留",
   // check results
   "ok": "通过", "fail": "失败",
   // events of components
@@ -89,14 +86,12 @@ const ZH = {
   "api-port-in-use": "API 端口被占用", "api-listening": "API 已监听", "events-skipped": "部分事件已跳过",
   // phases of a start
   "imports": "导入模块", "weights": "加载权重", "compilation": "编译", "warm-up": "预热", "first-answer": "首次响应",
-  "importing and connecting": "正在导入模块并建立连接", "loading weights": "正在加载权重", "compiling": "正在编译",
-  "warming up": "正在预热", "waiting for its first response": "正在等待首次响应",
   // use of the cache
   "no-data": "无数据", "idle": "无请求", "not-configured": "未配置外部缓存", "worker-not-ready": "数据系统 Worker 未就绪",
   "connector-inactive": "未查询外部缓存", "local-only": "仅本地命中", "cold": "冷缓存", "no-hits": "未命中", "hits": "命中",
   "failing": "外部缓存故障",
   // other nodes, and backends of the router
-  "up": "在线", "absent": "离线", "fenced": "已隔离", "in": "已加入", "leaving": "移出中", "out": "未加入",
+  "up": "在线", "absent": "离线", "fenced": "已隔离", "regular": "常规", "in": "已加入", "leaving": "移出中", "out": "未加入",
   // the page
   "Routers": "各节点的路由",
   "Skip to content": "跳到正文", "live": "实时更新", "connecting": "连接中", "connection lost, reconnecting": "连接已断开，正在重连",
@@ -120,6 +115,7 @@ function t(text, ...values) {
 
 const bracket = (text) => text && (lang === "zh" ? `（${text}）` : ` (${text})`);
 const comma = () => (lang === "zh" ? "、" : ", ");
+const semicolon = () => (lang === "zh" ? "；" : "; ");
 const colon = () => (lang === "zh" ? "：" : ": ");
 
 /* "3 min 20 s": the two largest units. */
@@ -133,13 +129,13 @@ function formatDuration(seconds) {
 }
 
 /* The parts of the line in the log: "rank/serve/0 starting (generation 2): group restart, …". In Chinese, the kind of
-   the cause stands for a message that has no whole translation. */
+   the cause comes before a message that is only English, such as one of an earlier release. */
 function describeEvent(event) {
   const zh = lang === "zh";
   const phrase = zh ? t(event.type) : PHRASES[event.type] ?? event.type;
   const generation = !event.generation ? "" : zh ? `（第 ${event.generation} 代）` : ` (generation ${event.generation})`;
   const message = [event.message, event.detail && `[${event.detail}]`].filter(Boolean).join(" ");
-  const needsKind = zh && (!event.message || translateMessage(event.message).missing > 0);
+  const needsKind = zh && !/\p{Script=Han}/u.test(event.message);
   const reason = needsKind && event.reason && t(event.reason) !== phrase ? t(event.reason) : "";
   return {phrase: phrase + generation, reason, message};
 }

@@ -7,6 +7,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import NodeHealth, Problem
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
+from yrnode.model.message import Message
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
@@ -41,14 +42,32 @@ def _find_fault(snapshot: Snapshot) -> Cause | None:
     holders = _group_holders(snapshot)
     for held, nodes in holders.items():
         if len(nodes) > 1:
-            message = f"each of these {len(nodes)} nodes holds the virtual IP {held}"
-            return Cause(Reason.VIRTUAL_IP, message, "connections may be reset", KEEPALIVED, shorten_names(nodes))
+            message = Message(
+                "each of these {} nodes holds the virtual IP {}", "这 {} 个节点同时持有虚拟 IP {}", len(nodes), held
+            )
+            return Cause(
+                Reason.VIRTUAL_IP,
+                message,
+                Message("connections may be reset", "连接可能被重置"),
+                KEEPALIVED,
+                shorten_names(nodes),
+            )
     # A router's node that does not report may hold the address, unless it is powered off.
     unknown = set(snapshot.router_layout.nodes) - snapshot.cluster.nodes.keys() - snapshot.cluster.fences.keys()
     if holders or unknown or not (candidates := _list_candidates(snapshot)):
         return None
-    message = f"no node holds the virtual IP {address}, although a router serves"
-    return Cause(Reason.VIRTUAL_IP, message, "clients cannot connect to it", KEEPALIVED, shorten_names(candidates))
+    message = Message(
+        "no node holds the virtual IP {}, although a router serves",
+        "路由正在提供服务，但没有节点持有虚拟 IP {}",
+        address,
+    )
+    return Cause(
+        Reason.VIRTUAL_IP,
+        message,
+        Message("clients cannot connect to it", "客户端无法连接该地址"),
+        KEEPALIVED,
+        shorten_names(candidates),
+    )
 
 
 def _group_holders(snapshot: Snapshot) -> dict[str, list[str]]:

@@ -10,6 +10,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.feature import FeatureError, FeatureEvidence
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 
@@ -31,7 +32,11 @@ def add_report(
     loads = new_calls["load"]
     evidence = replace(evidence, failed_operations=failed)
     if report.is_open or any(calls.failed for calls in new_calls.values()):
-        text = report.last_error if failed else f"its circuit breaker is open: {report.last_error}"
+        text = (
+            report.last_error
+            if failed
+            else Message("its circuit breaker is open: {}", "其熔断器已打开：{}", report.last_error)
+        )
         error = FeatureError(text, refutes_hits=loads.failed > 0)
         evidence = add_error(replace(evidence, works=False), error, now, is_early=False)
         # Unlike a log, the counts show that nothing has succeeded between two failures.
@@ -73,8 +78,8 @@ def detect_missing_breakers(snapshot: Snapshot) -> dict[str, Cause]:
     )
     found = {}
     for group, ((first, defect), *others) in lacking.items():
-        message = "has no working circuit breaker for the external cache"
+        message = Message("has no working circuit breaker for the external cache", "没有可用的外部缓存熔断器")
         if others:
-            message += f", like {shorten_names([name for name, _ in others])}"
+            message += Message(", like {}", "，{} 同样如此", shorten_names([name for name, _ in others]))
         found[group] = Cause(Reason.NO_BREAKER, message, defect, first)
     return found

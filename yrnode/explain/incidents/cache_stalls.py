@@ -13,6 +13,7 @@ from yrnode.model.facts import ComponentView
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.incident import Problem
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.cache_users import lacks_breaker, list_workers_lost_with_etcd
 
@@ -34,8 +35,13 @@ def find_stalled_groups(snapshot: Snapshot) -> Iterator[Problem]:
         return
     stalled = {rank.restart_unit: rank.name for rank in snapshot.components.values() if _is_stalled(rank, snapshot)}
     for group, rank in stalled.items():
-        message = f"its requests stall on the lost cache worker on {lost}"
-        detail = "no restart: it has no circuit breaker, and that worker is dropped only when etcd is back"
+        message = Message(
+            "its requests stall on the lost cache worker on {}", "其请求因 {} 上丢失的缓存 worker 而停顿", lost
+        )
+        detail = Message(
+            "no restart: it has no circuit breaker, and that worker is dropped only when etcd is back",
+            "不会重启：它没有熔断器，而该 worker 要等 etcd 恢复后才会被移除",
+        )
         cause = Cause(Reason.NOT_ANSWERING, message, detail, rank, snapshot.node_name)
         yield Problem(cause, snapshot.to_node_time(snapshot.etcd_status_since), interrupts=group)
 

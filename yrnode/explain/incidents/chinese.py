@@ -1,44 +1,19 @@
-# ruff: noqa: RUF001
 """The Chinese texts of the web page and the notifications. Those of a reason are in its row in `advice.py`."""
 
-from yrnode.explain.incidents.advice import ADVICE, VARIANTS
-from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
-
-_SECTIONS = [advice.runbook for advice in (*ADVICE.values(), *VARIANTS.values(), *PATTERN_ADVICE.values())]
+from yrnode.explain.incidents.advice import ADVICE
+from yrnode.model.terms import STATES_ZH
 
 ADVICE_ZH = {reason.value: advice.text_zh for reason, advice in ADVICE.items()}
 
 WORDS_ZH = {
     **{reason.value: advice.title_zh for reason, advice in ADVICE.items()},
-    **{section.heading: section.heading_zh for section in _SECTIONS if section.heading_zh},
     # reasons without advice
     "start": "启动",
     "shutdown": "yrnode 停止",
     "group": "整组重启",
     "coupled": "关联组重启",
     "clock-changed": "时钟已变更",
-    # the states of the headline, and the conditions of its parts with their details
-    "SERVING": "服务正常",
-    "REDUCED": "服务降级",
-    "NOT SERVING": "服务中断",
-    "STARTING": "服务启动中",
-    "STOPPED": "服务已停止",
-    "UNKNOWN": "状态未知",
-    "ready": "就绪",
-    "starting": "启动中",
-    "restarting": "重启中",
-    "draining": "清空中",
-    "unhealthy": "不健康",
-    "unanswered": "经路由的请求失败",
-    "unreachable": "不可达",
-    "failed": "失败",
-    "stopped": "已停止",
-    "unknown": "未知",
-    "etcd unreachable": "etcd 不可达",
-    "etcd is overloaded": "etcd 过载",
-    "etcd rejects requests": "etcd 拒绝请求",
-    "requests to etcd often fail": "对 etcd 的请求频繁失败",
-    "no updates from etcd": "未收到 etcd 的更新",
+    **STATES_ZH,
 }
 
 CERTAINTY_ZH = {
@@ -88,9 +63,6 @@ PATTERN_ADVICE_ZH = {
     "fault": "为避免再次发生，请查明这些故障的共同原因；重启无法根除该故障。",
 }
 """The translation of `repetition_advice.PATTERN_ADVICE`."""
-
-PLACES_ZH = {"any node": "任一节点", "the hosts": "主机"}
-"""The translation of the placeholder values that stand for an unknown place."""
 
 FAULT_NOTICES_ZH = {
     "not-replaced": "{nodes} 不会被自动替换。",

@@ -25,6 +25,7 @@ from yrnode.model.group import GroupRecord
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Certainty, FaultReport, Incident
 from yrnode.model.known_errors import is_victim
+from yrnode.model.message import Message, join_messages
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 
@@ -151,13 +152,17 @@ def _select_first(reports: Sequence[FaultReport], snapshot: Snapshot) -> list[Fa
 
 def describe_culprits(incident: Incident) -> str:
     """Describe the incident's root cause, such as "rank/serve/1 on b was killed by SIGKILL"."""
-    word = " or " if incident.certainty is Certainty.AMBIGUOUS else " and "
-    text = f",{word}".join(cause.describe() for cause in incident.culprits)
+    separator = Message(", or ", "，或 ") if incident.certainty is Certainty.AMBIGUOUS else Message(", and ", "，且 ")
+    text = join_messages(separator, (cause.describe() for cause in incident.culprits))
     match incident.certainty:
         case Certainty.PROBABLE:
-            return f"probably {text}"
+            return Message("probably {}", "{}（尚未确认）", text)
         case Certainty.AMBIGUOUS:
-            return f"one of these came first: {text}"
+            return Message("one of these came first: {}", "故障源为以下之一：{}", text)
         case Certainty.UNKNOWN:
-            return f"{incident.culprits[0].describe()}; any rank of the group may have caused that"
+            return Message(
+                "{}; any rank of the group may have caused that",
+                "{}；组内任一 rank 都可能是故障源",
+                incident.culprits[0].describe(),
+            )
     return text

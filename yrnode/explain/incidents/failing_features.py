@@ -15,6 +15,7 @@ from yrnode.model.feature import Feature, FeatureError, FeatureEvidence
 from yrnode.model.group import Phase
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.stuck_starts import list_involved_groups
 
@@ -109,17 +110,25 @@ def qualify_result(rank: ComponentView, check: str, result: CheckResult) -> Chec
         return result
     breaker = rank.active_breaker
     if breaker and breaker.is_open:
-        return not_tested("its circuit breaker is open")
+        return not_tested(Message("its circuit breaker is open", "其熔断器已打开"))
     if evidence.error and not evidence.works:
-        return replace(result, detail=f"{result.detail}; but it reports cache errors", is_tested=False)
+        return replace(
+            result,
+            detail=Message("{}; but it reports cache errors", "{}；但它报告了缓存错误", result.detail),
+            is_tested=False,
+        )
     if breaker and evidence.works and not result.is_tested:
         loads = breaker.calls["load"].succeeded
-        return replace(result, detail=f"successful loads from the external cache: {loads}", is_tested=True)
+        return replace(
+            result,
+            detail=Message("successful loads from the external cache: {}", "从外部缓存成功加载的次数：{}", loads),
+            is_tested=True,
+        )
     return result
 
 
 def describe_feature(name: str) -> str:
-    return f"its {name} fails"
+    return Message("its {} fails", "其{}出错", name)
 
 
 def detect_failing_features(snapshot: Snapshot) -> dict[str, Cause]:

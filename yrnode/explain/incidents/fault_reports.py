@@ -12,6 +12,7 @@ from yrnode.model.incident import FaultReport
 from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message, join_messages
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.published_cause import prepare_cause
@@ -45,19 +46,26 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
     for check in checks if component.exit_cause is None else ():
         history = component.checks[check.name]
         if (stopped_s := history.last_result.measurements.get("stopped_s")) is not None:
-            cause = cause or Cause(Reason.HUNG, "hangs: its engine is frozen", "", component.name)
+            cause = cause or Cause(
+                Reason.HUNG, Message("hangs: its engine is frozen", "挂起：引擎已冻结"), "", component.name
+            )
             at = history.last_run_at - stopped_s
             uncertainty_s = min(check.period_s, DAY_S)
     if cause is None and local:
         detail = component.checks[local[0].name].last_result.detail
-        cause = Cause(Reason.CHECK_FAILED, f"failed check {local[0].name}", detail, component.name)
+        cause = Cause(
+            Reason.CHECK_FAILED, Message("failed check {}", "未通过 {} 检查", local[0].name), detail, component.name
+        )
     if cause is None:
         return None
     address = snapshot.node_checks.get("address")
     if cause.reason is Reason.CHECK_FAILED and address is not None and address.failing:
         # Checks connect to this address.
         cause = Cause(
-            Reason.NODE_LOST, "could not use its address", address.last_result.detail, node=snapshot.node_name
+            Reason.NODE_LOST,
+            Message("could not use its address", "无法使用其地址"),
+            address.last_result.detail,
+            node=snapshot.node_name,
         )
     if component.exited_at is not None:
         at = component.exited_at
@@ -108,13 +116,13 @@ def add_logged_error(rank: ComponentView, text: str, snapshot: Snapshot) -> Faul
     if fault is not None and (fault.cause.error or not fault.cause.component):
         return fault
     reason = Reason.START_FAILED if rank.ready_at is None else Reason.ENGINE_FAULT
-    logged = classify_rank_error(Cause(reason, "logged an error", text, rank.name))
+    logged = classify_rank_error(Cause(reason, Message("logged an error", "在日志中记录了错误"), text, rank.name))
     is_unrelated = fault is None or is_independent(fault.cause)
     is_killed = fault is not None and is_independent(fault.cause) and fault.cause.reason is not Reason.HUNG
     if not logged.error or is_killed or (is_unrelated and is_victim(logged.error)):
         return fault
     if fault is not None:
-        detail = "; ".join(filter(None, (text, fault.cause.detail)))
+        detail = join_messages("; ", (text, fault.cause.detail))
         logged = replace(fault.cause, detail=detail, error=logged.error)
     cause = prepare_cause(replace(logged, is_symptom=is_victim(logged.error)), rank.name, snapshot)
     # The error may be much older than its first effect.
@@ -124,9 +132,19 @@ def add_logged_error(rank: ComponentView, text: str, snapshot: Snapshot) -> Faul
 def create_absence_report(node: str, absence: NodeAbsence, snapshot: Snapshot) -> FaultReport:
     """Report an absent node as a fault. It has failed when it last renewed its lease, or a little later."""
     if absence.connection is Connection.REFUSED:
-        cause = Cause(Reason.HOST_KILLED, "lost yrnode and its ranks", "connection refused", node=node)
+        cause = Cause(
+            Reason.HOST_KILLED,
+            Message("lost yrnode and its ranks", "上的 yrnode 和 rank 均已消失"),
+            Message("connection refused", "连接被拒绝"),
+            node=node,
+        )
     else:
-        cause = Cause(Reason.NODE_LOST, "lost its power or its network", "no answer", node=node)
+        cause = Cause(
+            Reason.NODE_LOST,
+            Message("lost its power or its network", "已断电或断网"),
+            Message("no answer", "无响应"),
+            node=node,
+        )
     return FaultReport(cause, snapshot.to_node_time(absence.since - LEASE_TTL_S), 1.0)
 
 
@@ -196,9 +214,16 @@ def attribute_to_host(report: FaultReport, snapshot: Snapshot) -> FaultReport:
     }
     if len(killed) < 2:
         return report
-    cause = Cause(Reason.HOST_KILLED, "had several processes killed at once", node=snapshot.node_name, signal=SIGKILL)
+    cause = Cause(
+        Reason.HOST_KILLED,
+        Message("had several processes killed at once", "有多个进程同时被终止"),
+        node=snapshot.node_name,
+        signal=SIGKILL,
+    )
     if report.cause.reason is Reason.OUT_OF_MEMORY:
-        cause = replace(report.cause, message=f"{cause.message}: out of memory", component="")
+        cause = replace(
+            report.cause, message=Message("{}: out of memory", "{}：内存不足", cause.message), component=""
+        )
     return replace(report, cause=cause)
 
 
@@ -210,7 +235,16 @@ def add_missing_members(group: GroupView, snapshot: Snapshot) -> GroupView:
     missing = [member.name for member in snapshot.list_remaining_members(group) if not member.instance]
     if group.kind is GroupKind.CACHE or group.ended or not may_have_run or not missing:
         return group
-    causes = [Cause(Reason.EXITED, "exited with an unknown code", "", name, snapshot.node_name) for name in missing]
+    causes = [
+        Cause(Reason.EXITED, Message("exited with an unknown code", "退出，退出码未知"), "", name, snapshot.node_name)
+        for name in missing
+    ]
     if not any(component.instance for component in snapshot.components.values()):
-        causes = [Cause(Reason.NODE_LOST, "was powered off, rebooted or replaced", node=snapshot.node_name)]
+        causes = [
+            Cause(
+                Reason.NODE_LOST,
+                Message("was powered off, rebooted or replaced", "已关机、重启或被更换"),
+                node=snapshot.node_name,
+            )
+        ]
     return add_reports(group, *(FaultReport(c, snapshot.to_node_time(snapshot.now), UNKNOWN_TIME_S) for c in causes))

@@ -17,6 +17,7 @@ from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupStat
 from yrnode.model.incident import Affected, Certainty, Incident, NodeTime
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
@@ -64,7 +65,12 @@ def decide_open(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     if snapshot.now - since < SLOW_START_FACTOR * typical_s + OVERDUE_MARGIN_S:
         return None
     announced = format_time_span(max(1, typical_s))
-    message = f"the planned restart of {group.name} takes much longer than the announced {announced}"
+    message = Message(
+        "the planned restart of {} takes much longer than the announced {}",
+        "{} 的计划内重启远超预计的 {}",
+        group.name,
+        announced,
+    )
     cause = Cause(Reason.SLOW_RECOVERY, message, record.cause.message)
     own = Incident(f"{group.name}/{record.generation}", snapshot.to_node_time(since), (cause,), in_flight=0)
     joined = (s.record.incident for s in snapshot.cluster.records.values() if s.record.began_at == record.began_at)
@@ -139,7 +145,7 @@ def decide_close(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
         return None
     if is_running and _is_needed_by_coupled_group(group, incident, snapshot):
         return None
-    cause = Cause(Reason.RECOVERED, f"{incident.name} is over")
+    cause = Cause(Reason.RECOVERED, Message("{} is over", "{} 已结束", incident.name))
     return write_records(GroupOperation.CLOSE_INCIDENT, group, cause, replace(group.record, incident=None), snapshot)
 
 

@@ -15,6 +15,7 @@ from yrnode.explain.incidents.problems import find_service_failure
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import phase
@@ -140,7 +141,13 @@ def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> 
         return HeadlinePart(Condition.READY)
     count = snapshot.group_layouts[name].rank_count
     since = snapshot.to_monotonic(record.recovery.losses[0].at)
-    return HeadlinePart(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
+    return HeadlinePart(
+        Condition.READY,
+        since,
+        Message(
+            "with {0} of {1} ranks", "{1} 个 rank 中有 {0} 个可用", count - len(record.recovery.lost_ranks), count
+        ),
+    )
 
 
 def _evaluate_start(name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> HeadlinePart:

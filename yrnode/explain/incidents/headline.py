@@ -9,7 +9,9 @@ from enum import Enum
 from yrnode.explain.incidents.additions import is_being_added, replaces_missing_group
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.layout import ROUTER, RouterLayout
+from yrnode.model.message import Message, add_remark, join_messages
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.terms import name_state
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
 from yrnode.policy.routing.escalation import FAILURE
@@ -110,30 +112,38 @@ def describe_headline(headline: Headline, now: float | None = None) -> str:
 
     Without `now`, the duration is left out.
     """
-    title = headline.state.name.replace("_", " ")
-    duration = "" if headline.since is None or now is None else f" for {format_time_span(now - headline.since)}"
+    title = name_state(headline.state.name.replace("_", " "))
+    duration = (
+        ""
+        if headline.since is None or now is None
+        else Message(" for {}", "，已持续 {}", format_time_span(now - headline.since))
+    )
     match headline.state:
         case ServingState.SERVING:
             return title
         case ServingState.STARTING:
-            return f"{title}: {shorten_names(list(headline.parts))}"
+            return Message("{}: {}", "{}：{}", title, shorten_names(list(headline.parts)))
         case ServingState.UNKNOWN:
-            return f"{title}: {_join_details(headline)}{duration}"
-    return f"{title}{duration}: {describe_parts(headline)}"
+            return Message("{}: {}{}", "{}：{}{}", title, _join_details(headline), duration)
+    return Message("{}{}: {}", "{}{}：{}", title, duration, describe_parts(headline))
 
 
 def describe_parts(headline: Headline) -> str:
     """Describe the parts of the headline, such as "green is draining (kernel update)"."""
     parts = shorten_names([_describe_part(name, part.condition) for name, part in headline.parts.items()])
     detail = _join_details(headline)
-    return f"{parts} ({detail})" if detail else parts
+    return add_remark(parts, detail)
 
 
 def _describe_part(name: str, condition: Condition) -> str:
     if name == ROUTER and condition is Condition.UNANSWERED:
         return FAILURE
-    return f"{name} has failed" if condition is Condition.FAILED else f"{name} is {condition.value}"
+    return (
+        Message("{} has failed", "{} 已失败", name)
+        if condition is Condition.FAILED
+        else Message("{} is {}", "{} {}", name, name_state(condition))
+    )
 
 
 def _join_details(headline: Headline) -> str:
-    return "; ".join(dict.fromkeys(part.detail for part in headline.parts.values() if part.detail))
+    return join_messages("; ", dict.fromkeys(part.detail for part in headline.parts.values() if part.detail))

@@ -8,10 +8,11 @@ from dataclasses import replace
 from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.start_advice import attach_history
 from yrnode.explain.incidents.unreachable_ranks import list_lasting_failures
-from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
+from yrnode.model.cause import Cause, Reason, Variant
 from yrnode.model.facts import ComponentView
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message, join_messages
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.model.write_errors import is_failed_write
@@ -55,7 +56,9 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
 def _waits_for_mount(cause: Cause, snapshot: Snapshot) -> bool:
     """Whether a process survives SIGKILL while its mount does not answer, whose repair then ends it."""
     component = snapshot.components.get(cause.component)
-    return SURVIVES_KILL in cause.message and component is not None and bool(mounts.list_outages(component, snapshot))
+    return (
+        cause.variant is Variant.SURVIVOR and component is not None and bool(mounts.list_outages(component, snapshot))
+    )
 
 
 def _repeats_disk_problem(cause: Cause, snapshot: Snapshot) -> bool:
@@ -75,7 +78,7 @@ def _explain_collapse(problem: Problem, snapshot: Snapshot) -> Problem:
     if problem.cause.reason is not Reason.MODEL_COLLAPSED or rank is None or not wrong_answers.has_collapsed(rank):
         return problem
     reason = Reason.MODEL_COLLAPSED if wrong_answers.was_restart_useless(rank, snapshot) else Reason.WRONG_ANSWERS
-    message = "; ".join(filter(None, (problem.cause.message, collapses.describe_restart_obstacle(rank, snapshot))))
+    message = join_messages("; ", (problem.cause.message, collapses.describe_restart_obstacle(rank, snapshot)))
     return replace(problem, cause=replace(problem.cause, reason=reason, message=message))
 
 
@@ -121,5 +124,9 @@ def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
         if names and component.state is ComponentState.READY and component.spec.kind not in kinds:
             kinds.add(component.spec.kind)
             since = max(component.since, applied_at)
-            message = f"new settings of check {names} are not active until it passes; the old limits apply"
+            message = Message(
+                "new settings of check {} are not active until it passes; the old limits apply",
+                "{} 检查的新设置要在检查通过后才生效；目前沿用原有阈值",
+                names,
+            )
             yield create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)

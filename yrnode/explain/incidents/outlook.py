@@ -23,14 +23,17 @@ from yrnode.model.incident import Affected, IncidentSummary, NodeTime, Problem
 from yrnode.model.known_errors import KNOWN_ERRORS, START_REJECTED, is_victim
 from yrnode.model.layout import ETCD_COMPONENT, is_group_member
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 from yrnode.model.repetition import Repetition
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.start_history import StartHistory
+from yrnode.model.terms import name_operation
 from yrnode.policy import published_health
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.spares import automatic
 
 _ABSENCES = (Reason.NODE_LOST, Reason.DAEMON_ABSENT)
+_ANY_NODE = Message("any node", "任一节点")
 SLOW_STOP_S = 90.0
 """A group stops and removes its leftovers within this time, even if its ranks have to be killed."""
 
@@ -131,9 +134,9 @@ def _explain_error(advice: Advice, failure: Cause, is_retried: bool, has_served:
     values = advice.values
     if is_retried and error.prevents_start and failure.reason in START_FAILURES:
         form = "cannot-start"
-        values = values | {"node": failure.node or "any node", "component": failure.component}
+        values = values | {"node": failure.node or _ANY_NODE, "component": failure.component}
         commands = tuple(command.format(**values) for command in CANNOT_START.commands)
-        advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook.heading)
+        advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook.title)
     cure = error.choose_cure(has_served)[0]
     text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=cure)
     return replace(advice, text=text, values=values | {"error": error.name, "error_form": form})
@@ -167,10 +170,10 @@ def advise_on_repetition(repetition: Repetition) -> Advice:
 
 
 def _fill_template(template: AdviceTemplate, kind: Reason, cause: Cause, values: dict[str, str]) -> Advice:
-    values = {"node": cause.node or "any node", "component": cause.component or "COMPONENT", **values}
+    values = {"node": cause.node or _ANY_NODE, "component": cause.component or "COMPONENT", **values}
     commands = tuple(command.format(**values) for command in template.commands)
     text = template.text.format(**values)
-    return Advice(kind, template.action_needed, text, commands, template.runbook.heading, values)
+    return Advice(kind, template.action_needed, text, commands, template.runbook.title, values)
 
 
 def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
@@ -210,7 +213,7 @@ def create_advice(cause: Cause, snapshot: Snapshot, target: str, *, has_served: 
     is_single = cause.component and not is_group_member(cause.component)
     values = {
         "target": cause.component if is_single else target,
-        "etcd": ", ".join(snapshot.names.component_nodes.get(ETCD_COMPONENT, ())) or "the hosts",
+        "etcd": ", ".join(snapshot.names.component_nodes.get(ETCD_COMPONENT, ())) or Message("the hosts", "主机"),
     }
     if variant := find_variant(cause):
         return _fill_template(VARIANTS[variant], kind, cause, values | {"variant": variant})
@@ -240,7 +243,12 @@ def _find_obstacle(
     if problem := _find_blocking_problem(affected, problems):
         return problem
     if record is not None and record.failures >= published_health.REPEATED_FAILURES:
-        message = f"{affected} has failed {record.failures} times without a stable period"
+        message = Message(
+            "{} has failed {} times without a stable period",
+            "{} 已连续失败 {} 次，其间未能稳定运行",
+            affected,
+            record.failures,
+        )
         first = summary.incident.culprits[0]
         return Problem(Cause(Reason.REPEATED_FAILURES, message, "", first.component, first.node), since)
     stuck = (p for p in problems if p.cause.reason is Reason.START_STUCK)
@@ -249,7 +257,12 @@ def _find_obstacle(
     progress = _get_progress(affected, summary, snapshot)
     if _is_slow(progress, affected, summary, snapshot):
         node = _find_slow_node(affected.name, record, snapshot) if record else affected.node
-        message = f"the {progress.operation} of {affected.name} takes longer than usual"
+        message = Message(
+            "the {0} of {1} takes longer than usual",
+            "{1} 的{0}耗时超过平时",
+            name_operation(progress.operation),
+            affected.name,
+        )
         return Problem(Cause(Reason.SLOW_RECOVERY, message, node=node), since)
     return None
 

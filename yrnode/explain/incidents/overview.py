@@ -20,7 +20,9 @@ from yrnode.model.group import GroupKind
 from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Affected, IncidentSummary, Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
+from yrnode.model.message import Message, place_on_node
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.terms import name_state
 from yrnode.policy.published_health import list_routed_groups
 
 START_GRACE_S = 30.0
@@ -87,7 +89,7 @@ def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, 
         is_silent = (
             part.condition is Condition.UNKNOWN and snapshot.router_connections.get(node) is Connection.NO_ANSWER
         )
-        parts[f"{ROUTER} on {node}"] = HeadlinePart(Condition.UNREACHABLE) if is_silent else part
+        parts[place_on_node(ROUTER, node)] = HeadlinePart(Condition.UNREACHABLE) if is_silent else part
     return {} if any(part.condition in WORKING for part in parts.values()) else parts
 
 
@@ -108,7 +110,9 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> dict[str, s
     if is_routed:
         parts |= _list_unusable_routers(overview, snapshot)
     return {
-        name: f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in WORKING
+        name: Message("{} is {}", "{} {}", name, name_state(part.condition))
+        for name, part in parts.items()
+        if part.condition not in WORKING
     }
 
 

@@ -8,6 +8,7 @@ from enum import Enum
 
 from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.ranks.collapses import must_hold_clients
@@ -75,13 +76,19 @@ def is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
 
 
 def create_shutdown_part(node: str, since: float | None = None) -> HeadlinePart:
-    return HeadlinePart(Condition.STOPPED, since, f"yrnode was shut down on {node}")
+    return HeadlinePart(
+        Condition.STOPPED, since, Message("yrnode was shut down on {}", "{} 上的 yrnode 已停止", node)
+    )
 
 
 def create_unknown_part(node: str, snapshot: Snapshot) -> HeadlinePart:
     if not snapshot.etcd_available:
         return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, snapshot.etcd_error.message)
     if not snapshot.cluster_synced or not node:
-        return HeadlinePart(Condition.UNKNOWN, None, "no updates from etcd")
+        return HeadlinePart(Condition.UNKNOWN, None, Message("no updates from etcd", "未收到 etcd 的更新"))
     absence = snapshot.absent_nodes.get(node)
-    return HeadlinePart(Condition.UNKNOWN, absence.since if absence else None, f"no report from node {node}")
+    return HeadlinePart(
+        Condition.UNKNOWN,
+        absence.since if absence else None,
+        Message("no report from node {}", "节点 {} 未上报状态", node),
+    )

@@ -19,6 +19,7 @@ from yrnode.explain.incidents.occurrences import NEIGHBOUR_S, Occurrence, list_o
 from yrnode.model.event import Event
 from yrnode.model.incident import Affected
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message
 from yrnode.model.repetition import Pattern, PatternKind, Repetition
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
@@ -140,7 +141,7 @@ def _compare_places(compared: Sequence[Occurrence], pool: _Pool) -> Iterator[Pat
     ]
     # Without its number, the device is only known if the rank has no other one.
     if last.device or pool.devices <= pool.ranks:
-        name = f"NPU {last.device} of {last.rank}" if last.device else last.rank
+        name = Message("NPU {0} of {1}", "{1} 的 NPU {0}", last.device, last.rank) if last.device else last.rank
         places.insert(0, (PatternKind.DEVICE, name, on_device, max(pool.devices, pool.ranks)))
     for kind, value, matching, alternatives in places:
         if _is_significant(len(matching), len(compared), 1 / max(alternatives, 1)):

@@ -22,6 +22,7 @@ from yrnode.model.facts import Connection
 from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message, place_on_node
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.node_faults import is_about_router
 from yrnode.policy.components import routers
@@ -78,7 +79,7 @@ def evaluate_routers(
         return Routers({}, {}, {}, ())
     best = min(by_node, key=lambda node: (_RANKS.get(by_node[node].condition, _FAILURE_RANK), len(unrouted[node])))
     # The best router decides whether the cluster serves. The others can only make it reduced.
-    others = {f"{ROUTER} on {node}": part for node, part in by_node.items() if part is not by_node[best]}
+    others = {place_on_node(ROUTER, node): part for node, part in by_node.items() if part is not by_node[best]}
     serving = {node: unrouted[node] for node, part in by_node.items() if part.condition is Condition.READY}
     lacking = _select_lacking_replicas(serving, unrouted[best], snapshot)
     return Routers(by_node, {ROUTER: by_node[best], **others}, lacking, found)
@@ -195,9 +196,15 @@ def _find_unrouted_replicas(
     for name in (name for name in ready if name not in reached):
         if name in routed and not reaches_enough:
             # Open connections may still work, so only the router's test request can show an outage.
-            parts[name] = HeadlinePart(Condition.READY, None, "but unreachable from the router", is_unrouted=True)
+            parts[name] = HeadlinePart(
+                Condition.READY, None, Message("but unreachable from the router", "但路由无法访问"), is_unrouted=True
+            )
             continue
-        detail = "from the router" if name in routed else "not in the router"
+        detail = (
+            Message("from the router", "从路由访问")
+            if name in routed
+            else Message("not in the router", "尚未加入路由")
+        )
         parts[name] = HeadlinePart(conditions.get(name, router.condition), router.since, detail, is_unrouted=True)
     return parts
 
@@ -247,9 +254,11 @@ def _find_routing_problem(
     if unrouted and not reachable:
         # A node publishes a limited number of problems, but always the names of these groups.
         return Problem(explain_unreachable_groups(list(unrouted), node=node), since)
-    target = ", ".join(reachable) or "the ready ranks"
+    target = ", ".join(reachable) or Message("the ready ranks", "就绪的 rank")
     error = snapshot.router.error if snapshot.router and node == snapshot.node_name else ""
-    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", error, ROUTER, node)
+    cause = Cause(
+        Reason.NOT_ROUTED, Message("passes no requests to {}", "未向 {} 转发请求", target), error, ROUTER, node
+    )
     return Problem(cause, since)
 
 
@@ -267,7 +276,7 @@ def _evaluate_keepalived(health: NodeHealth) -> HeadlinePart:
     """
     reported = health.revisions.components.get(KEEPALIVED)
     if reported is not None and not reported.should_run:
-        return HeadlinePart(Condition.STOPPED, None, f"{KEEPALIVED} is stopped")
+        return HeadlinePart(Condition.STOPPED, None, Message("{} is stopped", "{} 已停止", KEEPALIVED))
     if reported is not None and reported.state in (ComponentState.BACKOFF, ComponentState.FAILED):
-        return HeadlinePart(Condition.UNREACHABLE, None, f"{KEEPALIVED} does not run")
+        return HeadlinePart(Condition.UNREACHABLE, None, Message("{} does not run", "{} 未运行", KEEPALIVED))
     return HeadlinePart(Condition.READY)

@@ -18,6 +18,7 @@ from yrnode.model.check_result import CheckStatus
 from yrnode.model.facts import Connection
 from yrnode.model.incident import Incident, Problem
 from yrnode.model.layout import ETCD_COMPONENT, RELAY, ROUTER
+from yrnode.model.message import Message, place_on_node
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
@@ -27,7 +28,9 @@ from yrnode.policy.routing.route import find_route
 
 MAX_CAUSE_LENGTH = 200
 MAX_AFFECTED = 8
-CUT_OFF = IntervalCause("cut-off", "no other node answers; this one may be cut off")
+CUT_OFF = IntervalCause(
+    "cut-off", Message("no other node answers; this one may be cut off", "其他节点均无响应，本节点可能已断网")
+)
 Parts = Mapping[str, HeadlinePart]
 
 
@@ -99,14 +102,18 @@ def _create_unknown(headline: Headline) -> Observation:
 def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | None:
     """Derive the level of service from the probes and the test of a router's node, while reports are missing."""
     if (lost_at := snapshot.routers_lost_at) is not None:
-        cause = IntervalCause(Reason.NODE_LOST.value, "neither a router nor etcd responds", (ROUTER,))
+        cause = IntervalCause(
+            Reason.NODE_LOST.value, Message("neither a router nor etcd responds", "路由和 etcd 均无响应"), (ROUTER,)
+        )
         return Observation(ServingLevel.NOT_SERVING, SUSPECTED, lost_at, cause=cause, may_follow=True)
     layout = snapshot.router_layout
     failed = {failure.group for failure in snapshot.replica_failures if failure.has_answered}
     failed |= {name for name in layout.groups if overview.groups[name].condition not in WORKING}
     silent = next(filter(failed.issuperset, layout.replica_sets), ())
     if silent and (_is_needed(snapshot) or _is_in_contact(snapshot)):
-        cause = IntervalCause(Reason.NOT_ANSWERING.value, "no replica responds", silent[:MAX_AFFECTED])
+        cause = IntervalCause(
+            Reason.NOT_ANSWERING.value, Message("no replica responds", "所有副本均无响应"), silent[:MAX_AFFECTED]
+        )
         return Observation(ServingLevel.NOT_SERVING, SUSPECTED, cause=cause)
     route = find_route(snapshot)
     if route is None or snapshot.components[ROUTER].get_result(COMPLETION_CHECK).status is not CheckStatus.OK:
@@ -115,9 +122,18 @@ def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | Non
     if not layout.can_serve_with(working):
         return None
     if missing := tuple(name for name in layout.groups if name not in working):
-        cause = IntervalCause(Reason.NOT_ROUTED.value, "a replica is not in the router", missing[:MAX_AFFECTED])
+        cause = IntervalCause(
+            Reason.NOT_ROUTED.value,
+            Message("a replica is not in the router", "有副本未加入路由"),
+            missing[:MAX_AFFECTED],
+        )
         for node in [f.node for f in snapshot.replica_failures if f.connection is Connection.NO_ANSWER][:1]:
-            cause = IntervalCause(Reason.NODE_LOST.value, f"node {node} does not respond", cause.affected, node)
+            cause = IntervalCause(
+                Reason.NODE_LOST.value,
+                Message("node {} does not respond", "节点 {} 无响应", node),
+                cause.affected,
+                node,
+            )
         return Observation(ServingLevel.REDUCED, WITNESSED, cause=cause, may_follow=True)
     return Observation(ServingLevel.SERVING, WITNESSED)
 
@@ -197,7 +213,7 @@ def _explain_parts(
         cause = _create_cause(incident, affected)
     elif faults and (problem := next(problems, None)) and problem.cause.culprit:
         first = problem.cause
-        text = f"{text}; {first.culprit}: {first.message}"
+        text = Message("{}; {}: {}", "{}；{}：{}", text, first.culprit, first.message)
         cause = IntervalCause(first.reason.value, "", affected, first.node, first.component)
     else:
         cause = IntervalCause(parts[names[0]].condition.value, "", affected)
@@ -208,7 +224,7 @@ def _explain_parts(
 
 def _list_router_nodes(name: str, snapshot: Snapshot) -> list[str]:
     """Return the nodes of the routers that a part of the headline stands for. A group has none."""
-    return [node for node in snapshot.router_layout.nodes if name in (ROUTER, f"{ROUTER} on {node}")]
+    return [node for node in snapshot.router_layout.nodes if name in (ROUTER, place_on_node(ROUTER, node))]
 
 
 def _concerns(problem: Problem, name: str, snapshot: Snapshot) -> bool:

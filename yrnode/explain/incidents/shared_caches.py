@@ -5,10 +5,11 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import KeyParams
 from yrnode.model.facts import ComponentView
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.ranks.shared_caches import find_sharing_ranks
 
-_MESSAGE = "may let API keys share a prefix cache"
+_MESSAGE = Message("may let API keys share a prefix cache", "可能让不同的 API 密钥共用前缀缓存")
 
 
 def detect_shared_caches(snapshot: Snapshot) -> dict[str, Cause]:
@@ -33,5 +34,9 @@ def _has_several_keys(rank: ComponentView, snapshot: Snapshot) -> bool:
 
 
 def _explain_rank(group: str, rank: ComponentView) -> Cause:
-    advice = f"it was started before an upgrade, or vLLM has not loaded yrnode's plug-in; run: yrnode restart {group}"
+    advice = Message(
+        "it was started before an upgrade, or vLLM has not loaded yrnode's plug-in; run: yrnode restart {}",
+        "它在升级前启动，或 vLLM 未加载 yrnode 的插件；请执行：yrnode restart {}",
+        group,
+    )
     return Cause(Reason.SHARED_CACHE, _MESSAGE, advice, rank.name)

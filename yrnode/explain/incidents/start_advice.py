@@ -1,4 +1,3 @@
-# ruff: noqa: RUF001
 """What the history of a host adds to the advice on a failed start."""
 
 from __future__ import annotations

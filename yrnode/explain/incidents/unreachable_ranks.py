@@ -8,6 +8,7 @@ from yrnode.explain.incidents.parts import is_ready_for_requests
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ReplicaFailure
 from yrnode.model.layout import ROUTER
+from yrnode.model.message import Message
 from yrnode.model.snapshot import NodeProblem, Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.policy.routing.backends import describe_probe_failure
@@ -38,7 +39,9 @@ def detect_unreachable_ranks(snapshot: Snapshot) -> dict[str, NodeProblem]:
     if not failures:
         return {}
     groups = sorted({failure.group for failure in failures})
-    detail = shorten_names([f"{describe_probe_failure(failure)} at {failure.address}" for failure in failures])
+    detail = shorten_names(
+        [Message("{0} at {1}", "{1}：{0}", describe_probe_failure(failure), failure.address) for failure in failures]
+    )
     since = min(snapshot.unreachable_since[name] for name in groups)
     return {ROUTER: NodeProblem(explain_unreachable_groups(groups, detail), since)}
 
@@ -48,5 +51,7 @@ def explain_unreachable_groups(groups: Sequence[str], detail: str = "", node: st
 
     It names no component, because both the router and the ranks work.
     """
-    message = f"the router cannot reach the healthy ranks of {shorten_names(groups)}"
+    message = Message(
+        "the router cannot reach the healthy ranks of {}", "路由无法访问 {} 中健康的 rank", shorten_names(groups)
+    )
     return Cause(Reason.RANK_UNREACHABLE, message, detail, node=node)

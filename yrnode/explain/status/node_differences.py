@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.grouping import group_pairs
+from yrnode.model.message import Message
 from yrnode.model.text import shorten_names
 
 
@@ -17,7 +18,11 @@ def compare_nodes(own: NodeRegistration, other: NodeRegistration) -> list[str]:
     if all(images):
         values.append(("image", *images))
     values += [(name, other.facts.get(name, value), value) for name, value in own.facts.items()]
-    return [f"{name} {theirs} instead of {ours}" for name, theirs, ours in values if theirs != ours]
+    return [
+        Message("{} {} instead of {}", "{} 为 {}，本节点为 {}", name, theirs, ours)
+        for name, theirs, ours in values
+        if theirs != ours
+    ]
 
 
 def find_odd_nodes(facts: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[str, str]]:
@@ -27,4 +32,10 @@ def find_odd_nodes(facts: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[str
         usual = max(nodes, key=lambda value: len(nodes[value]))
         others = shorten_names(nodes.pop(usual))
         for value, odd in nodes.items():
-            yield from ((node, f"{name} is {value}, but {usual} on {others}") for node in odd)
+            yield from (
+                (
+                    node,
+                    Message("{0} is {1}, but {2} on {3}", "{0} 为 {1}，而 {3} 上为 {2}", name, value, usual, others),
+                )
+                for node in odd
+            )

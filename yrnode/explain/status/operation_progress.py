@@ -11,6 +11,7 @@ from yrnode.explain.status import readiness
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState, Phase
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.message import Message
 from yrnode.model.rank_start import StartPhase
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
@@ -23,11 +24,11 @@ SAVED_START_COUNT = 5
 SLOW_START_FACTOR = 2.0
 SLOW_START_MARGIN_S = 10.0
 ACTIVITIES = {
-    StartPhase.IMPORTS: "importing and connecting",
-    StartPhase.WEIGHTS: "loading weights",
-    StartPhase.COMPILATION: "compiling",
-    StartPhase.WARM_UP: "warming up",
-    StartPhase.FIRST_ANSWER: "waiting for its first response",
+    StartPhase.IMPORTS: Message("importing and connecting", "正在导入模块并建立连接"),
+    StartPhase.WEIGHTS: Message("loading weights", "正在加载权重"),
+    StartPhase.COMPILATION: Message("compiling", "正在编译"),
+    StartPhase.WARM_UP: Message("warming up", "正在预热"),
+    StartPhase.FIRST_ANSWER: Message("waiting for its first response", "正在等待首次响应"),
 }
 
 

@@ -7,7 +7,9 @@ from yrnode.model.facts import ComponentView
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState, Tier
+from yrnode.model.message import Message, join_messages
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.terms import name_state
 from yrnode.policy.components.component import get_loss, should_run
 from yrnode.policy.components.services import list_dependent_groups
 
@@ -54,11 +56,27 @@ def explain_idle_node(snapshot: Snapshot) -> Cause:
     """Return why the node should not serve."""
     if not snapshot.components:
         is_spare = snapshot.node_name in snapshot.revisions.spares.machines
-        return Cause(Reason.OPERATOR, "this node is a spare" if is_spare else "no component runs on this node")
+        return Cause(
+            Reason.OPERATOR,
+            Message("this node is a spare", "本节点是备用节点")
+            if is_spare
+            else Message("no component runs on this node", "本节点没有运行任何组件"),
+        )
     if group := find_vacated_group(snapshot):
-        return Cause(Reason.SCALED_DOWN, f"{group} continues without its ranks on this node")
-    requester = "yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else "an operator"
-    return Cause(Reason.OPERATOR, f"all {'groups' if snapshot.groups else 'components'} are stopped by {requester}")
+        return Cause(
+            Reason.SCALED_DOWN,
+            Message("{} continues without its ranks on this node", "{} 在缺少本节点 rank 的情况下继续运行", group),
+        )
+    requester = "yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else Message("an operator", "运维人员")
+    return Cause(
+        Reason.OPERATOR,
+        Message(
+            "all {} are stopped by {}",
+            "所有{}已停止（{}）",
+            Message("groups", "组") if snapshot.groups else Message("components", "组件"),
+            requester,
+        ),
+    )
 
 
 def explain_unready_node(snapshot: Snapshot) -> Cause:
@@ -66,9 +84,17 @@ def explain_unready_node(snapshot: Snapshot) -> Cause:
     unready = list_unready_components(snapshot)
     if not unready:
         return explain_idle_node(snapshot)
-    states = (f"{c.name} {'has exited' if c.exit_cause else f'is {c.state.value}'}" for c in unready)
+    states = (
+        Message(
+            "{} {}",
+            "{} {}",
+            c.name,
+            Message("has exited", "已退出") if c.exit_cause else Message("is {}", "{}", name_state(c.state)),
+        )
+        for c in unready
+    )
     is_requested = all(_restarts_on_request(component, snapshot) for component in unready)
-    return Cause(Reason.OPERATOR if is_requested else Reason.CHECK_FAILED, ", ".join(states))
+    return Cause(Reason.OPERATOR if is_requested else Reason.CHECK_FAILED, join_messages(", ", states))
 
 
 def _restarts_on_request(component: ComponentView, snapshot: Snapshot) -> bool:

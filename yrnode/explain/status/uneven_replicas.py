@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import GroupLayout
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import WINDOW_S, Flow, Traffic
 from yrnode.policy.components.routers import list_present_routers
@@ -47,10 +48,19 @@ def _get_size(layout: GroupLayout) -> tuple[int, int]:
 
 
 def _find_idle(name: str, own: Traffic, others: Mapping[str, Traffic]) -> Cause | None:
-    queues = [f"{found.waiting} wait at {other}" for other, found in others.items() if found.waiting >= MIN_QUEUE]
+    queues = [
+        Message("{0} wait at {1}", "{1} 有 {0} 个请求在排队", found.waiting, other)
+        for other, found in others.items()
+        if found.waiting >= MIN_QUEUE
+    ]
     if not queues or own.has_clients or own.rates.requests >= max(o.rates.requests for o in others.values()) / 10 > 0:
         return None
-    return Cause(Reason.IDLE_REPLICA, "gets no requests, although a replica has a queue", ", ".join(queues), name)
+    return Cause(
+        Reason.IDLE_REPLICA,
+        Message("gets no requests, although a replica has a queue", "未收到请求，而另一副本已在排队"),
+        ", ".join(queues),
+        name,
+    )
 
 
 def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None:
@@ -63,12 +73,16 @@ def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None
     other, other_s = max(times.items(), key=lambda item: item[1])
     if not is_much_slower(Flaw.TPOT, own_s, other_s):
         return None
-    detail = Flaw.TPOT.describe_figures(own_s, other_s, f"on {other}")
+    detail = Flaw.TPOT.describe_figures(own_s, other_s, Message("on {}", "{} 上", other))
     if not _has_lost_hits(own, timed[other]):
-        return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", detail, name)
-    hits = Flaw.HITS.describe_figures(own.hit_rate or 0.0, timed[other].hit_rate or 0.0, f"on {other}")
+        return Cause(Reason.SLOW_REPLICA, Message("has {}", "{}", Flaw.TPOT.value), detail, name)
+    hits = Flaw.HITS.describe_figures(
+        own.hit_rate or 0.0, timed[other].hit_rate or 0.0, Message("on {}", "{} 上", other)
+    )
     # The metrics do not show whether its prompts could have had hits.
-    return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", f"{hits}; {detail}", name)
+    return Cause(
+        Reason.SLOW_REPLICA, Message("has {}", "{}", Flaw.TPOT.value), Message("{}; {}", "{}；{}", hits, detail), name
+    )
 
 
 def _has_lost_hits(own: Flow, other: Flow) -> bool:

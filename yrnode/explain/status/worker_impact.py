@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from yrnode.model.facts import Facts
+from yrnode.model.message import Message
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.ranks.cache_users import list_cache_users, list_groups_without_breaker
@@ -23,12 +24,20 @@ def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], facts: F
     for name in groups:
         is_local = not facts.group_layouts[name].node_set.isdisjoint(nodes)
         if name in lacking:
-            effect = (
-                "no circuit breaker, so a failed load may cause wrong responses in a rank without the cache plug-in, "
-                "and requests may stall or fail"
+            effect = Message(
+                "no circuit breaker, so a failed load may cause wrong responses in a rank without the cache "
+                "plug-in, and requests may stall or fail",
+                "没有熔断器：未加载缓存插件的 rank 可能因加载失败而给出错误响应，请求也可能停顿或失败",
             )
         else:
-            effect = "loads in progress may fail; after a pause of seconds, requests are served without the cache"
-        end = "is back, which a restart also waits for" if is_local else "is back or has left the ring"
-        by_effect.setdefault(f"{effect} until the worker {end}", []).append(name)
-    return [f"{shorten_names(names)}: {effect}" for effect, names in by_effect.items()]
+            effect = Message(
+                "loads in progress may fail; after a pause of seconds, requests are served without the cache",
+                "进行中的加载可能失败；停顿数秒后，请求将绕过缓存处理",
+            )
+        end = (
+            Message("is back, which a restart also waits for", "恢复（重启同样要等它恢复）")
+            if is_local
+            else Message("is back or has left the ring", "恢复或离开哈希环")
+        )
+        by_effect.setdefault(Message("{} until the worker {}", "{}，直到 worker {}", effect, end), []).append(name)
+    return [Message("{}: {}", "{}：{}", shorten_names(names), effect) for effect, names in by_effect.items()]

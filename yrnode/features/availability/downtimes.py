@@ -14,16 +14,19 @@ from yrnode.model.availability import SUSPECTED, Downtime, Interval, IntervalCau
 from yrnode.model.cause import Reason
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.limits import Name, WallTime
+from yrnode.model.message import Message
 from yrnode.model.roles import Roles
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components.component import should_run
 
 _PLANNED = (Reason.SHUTDOWN, Reason.OPERATOR)
 _CAUSES = {
-    Reason.SHUTDOWN: "yrnode was shut down",
-    Reason.OPERATOR: "ranks or routers were stopped on request",
-    Reason.NODE_LOST: "needed nodes were powered off or rebooted",
-    Reason.DAEMON_ABSENT: "ranks or routers were down, and no daemon could start them",
+    Reason.SHUTDOWN: Message("yrnode was shut down", "yrnode 已停止"),
+    Reason.OPERATOR: Message("ranks or routers were stopped on request", "rank 或路由已被手动停止"),
+    Reason.NODE_LOST: Message("needed nodes were powered off or rebooted", "所需节点已关机或重启"),
+    Reason.DAEMON_ABSENT: Message(
+        "ranks or routers were down, and no daemon could start them", "rank 或路由未运行，且没有 yrnode 能启动它们"
+    ),
 }
 """An outage has the first reason that explains it, together with those before."""
 _Spans = list[tuple[float, float]]

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 
 from aiohttp import web
 
-from yrnode.api.routes import LIMITS, NODE, QueryNumber, parse_number
+from yrnode.api.routes import LIMITS, NODE, QueryLanguage, QueryNumber, create_localized_response, parse_number
 from yrnode.explain.incidents.overview import Overview
 from yrnode.explain.incidents.serving_level import observe_serving
 from yrnode.features.availability.history_store import HistoryStore
@@ -51,10 +51,11 @@ class AvailabilityFeature(DaemonFeature):
             since = parse_number(request, "since", max(0, int(until) - DEFAULT_WINDOW_S))
             is_synced = node.create_snapshot().cluster_synced
             timeline = self.recorder.build_timeline()
-            return web.json_response(
+            return create_localized_response(
+                request,
                 build_availability(
                     node.identity.cluster, timeline, since, until, is_synced=is_synced, reports=reports
-                )
+                ),
             )
 
         return await request.app[LIMITS].run_in_turn(build_response)
@@ -69,6 +70,7 @@ class AvailabilityFeature(DaemonFeature):
                     QueryNumber, Doc("the window's start, as Unix time (default: 7 days before the end)")
                 ],
                 "until": Annotated[QueryNumber, Doc("the window's end, as Unix time (default: now)")],
+                "lang": QueryLanguage,
             },
         )
     }

@@ -10,8 +10,9 @@ from yrnode.explain.incidents.parts import Condition
 from yrnode.features.availability.journal import MAX_GAP_S, inherit_cause
 from yrnode.features.availability.timeline import RESOLUTION_S, cut_timeline, join_intervals
 from yrnode.model.availability import Interval, IntervalCause, ServingLevel, Timeline
+from yrnode.model.message import Message
 
-NO_RECORD = IntervalCause("no-record", "no daemon has recorded this time")
+NO_RECORD = IntervalCause("no-record", Message("no daemon has recorded this time", "该时段没有 yrnode 在记录"))
 _SERVED = (ServingLevel.SERVING, ServingLevel.REDUCED)
 
 

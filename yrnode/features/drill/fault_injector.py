@@ -19,6 +19,7 @@ from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.message import Message
 from yrnode.node import background
 from yrnode.node.operator import operator_requests
 from yrnode.node.state import NodeState
@@ -72,7 +73,9 @@ class FaultInjector:
         answer = describe_drill_impact(self._node_state, drill, target, not dry_run)
         if dry_run:
             return answer
-        cause, origin = operator_requests.create_causes(self._node_state, f"drill {drill}", requester, reason)
+        cause, origin = operator_requests.create_causes(
+            self._node_state, Message("drill {}", "故障演练 {}", drill), requester, reason
+        )
         # Without `await` until the event is emitted, so that it comes before the events of the failure.
         if processes:
             if not signal_processes(processes, _SIGNALS[drill]):
@@ -82,7 +85,7 @@ class FaultInjector:
             self._stop_etcd(target, cause, drill == "etcd-empty")
         component = self._node_state.components.get(target)
         instance, generation = (component.instance, component.generation) if component is not None else ("", 0)
-        cause = Cause(Reason.OPERATOR, f"{drill} requested {origin.message}")
+        cause = Cause(Reason.OPERATOR, Message("{} requested {}", "{}，{}", drill, origin.message))
         event = self._events.emit(target, EventType.DRILL, cause, instance=instance, generation=generation)
         self._node_state.wake.set()
         return {**answer, "seq": event.seq}
@@ -166,7 +169,13 @@ class FaultInjector:
             message = f"by drill etcd-empty, as {await asyncio.to_thread(rename_aside, data_dir, 'drill')}"
             self._events.emit(name, EventType.ETCD_DATA_SET_ASIDE, Cause(Reason.OPERATOR, message))
         except OSError as e:
-            message = f"drill etcd-empty cannot rename {data_dir}: {e.strerror}; {name} starts with its data"
+            message = Message(
+                "drill etcd-empty cannot rename {}: {}; {} starts with its data",
+                "故障演练 etcd-empty 无法重命名 {}：{}；{} 将使用原有数据启动",
+                data_dir,
+                e.strerror,
+                name,
+            )
             self._events.emit(name, EventType.STATE_FILE_PROBLEM, Cause(Reason.LEFTOVERS, message))
 
 
@@ -192,7 +201,7 @@ def describe_drill_impact(node_state: NodeState, drill: str, target: str, accept
     else:
         found = compute_impact(resolve_request("restart", target, snapshot))
         detected_by = [name for name in (target, component.spec.group) if name]
-    reject_lasting_outage(f"drill {drill}", found, snapshot)
+    reject_lasting_outage(Message("drill {}", "故障演练 {}", drill), found, snapshot)
     answer = operator_requests.describe_impact(ResolvedRequest(DRILL, target, snapshot), found, accepted)
     nodes = answer["nodes"] or [node_state.node_name]
     return {**answer, "nodes": nodes, "drill": drill, "detected_by": detected_by}

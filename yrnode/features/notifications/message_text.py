@@ -1,4 +1,3 @@
-# ruff: noqa: RUF001
 """The text of a notification: the headline, the incidents and the problems of `yrnode status`."""
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from yrnode.explain.incidents.chinese import FAULT_NOTICES_ZH, translate
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.features.notifications.records import ALL_CLEAR, Notification, Situation
 from yrnode.features.notifications.situation import NODE_ABSENT
+from yrnode.model.message import add_remark, to_chinese
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import sanitize_text
@@ -73,7 +73,7 @@ def _list_chinese_lines(
 ) -> Iterator[str]:
     """Yield the lines of a notification in Chinese.
 
-    As on the web page, the messages of the daemon and the lines of logs stay in English.
+    As on the web page, the lines of logs stay as they are.
     """
     previous = notification.previous
     occasion = f"此前：{translate(_get_title(previous))}{'，需要处理' if previous.actions else ''}"
@@ -83,7 +83,7 @@ def _list_chinese_lines(
         occasion = f"已恢复；{occasion}"
     headline = status["service"]
     parts = [
-        f"{name} {translate(part['state'])}" + (f"（{translate(part['detail'])}）" if part["detail"] else "")
+        to_chinese(add_remark(name + " " + translate(part["state"]), part["detail"]))
         for name, part in headline["parts"].items()
     ]
     parts += [f"{format_local_time(headline['since'], now)} 起"] if headline["since"] else []
@@ -106,7 +106,7 @@ def _list_chinese_card_lines(card: CardJson, now: str) -> Iterator[str]:
             label = f"在 {line['label']} 上执行" if line["label"] else "命令"
             yield from (f"{label}：{command}" for command in line["details"])
         elif line["role"] == "field":
-            details = "; ".join(line["details"])
+            details = "；".join(line["details"])
             yield f"{line['label']}：{line['text']}{details and f'（{details}）'}"
         elif card["kind"] != "notice":
             # A notice's count of omitted details is not shown.

@@ -28,6 +28,7 @@ from yrnode.features.notifications.webhook_client import DeliveryFailed, Webhook
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.event import EventType
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.problems import report_problems
@@ -231,17 +232,21 @@ class Notifier:
 
     async def _send_message(self, name: str, client: WebhookClient, message: Notification) -> tuple[str, float]:
         """Return the error, or an empty string, and the pause that the receiver requires."""
-        subject = "a test" if message.is_test else message.text.partition("\n")[0]
+        subject = Message("a test", "测试消息") if message.is_test else message.text.partition("\n")[0]
         try:
             await client.send_message(message)
         except DeliveryFailed as e:
             error = self.node_state.redact(str(e))
             self._attempts[name, "failed"] += 1
-            cause = Cause(Reason.NOTIFY_FAILED, f"to {name}: {subject}", error)
+            cause = Cause(Reason.NOTIFY_FAILED, Message("to {}: {}", "发往 {}：{}", name, subject), error)
             self.events.emit("notification", EventType.NOTIFICATION_FAILED, cause)
             return error, e.pause_s
         self._attempts[name, "sent"] += 1
-        self.events.emit("notification", EventType.NOTIFICATION_SENT, Cause(Reason.READY, f"to {name}: {subject}"))
+        self.events.emit(
+            "notification",
+            EventType.NOTIFICATION_SENT,
+            Cause(Reason.READY, Message("to {}: {}", "发往 {}：{}", name, subject)),
+        )
         return "", 0.0
 
     def _update_status(self, links: SenderLinks, is_active: bool, snapshot: Snapshot) -> None:
@@ -262,19 +267,29 @@ class Notifier:
         for name in self._clients:
             delivery = log.get_delivery(name)
             if problem := self._setup_problems.get(name):
-                yield name, f"cannot send notifications to {name}", problem
+                yield name, Message("cannot send notifications to {}", "无法向 {} 发送通知", name), problem
             elif delivery.error and log.term.node == self.node_state.node_name:
                 is_given_up = len(delivery.failed_on) >= decisions.MAX_ATTEMPTS
-                outlook = "will not be retried" if is_given_up else "will be retried"
-                yield name, f"the last notification to {name} failed, and {outlook}", delivery.error
+                outlook = (
+                    Message("will not be retried", "不再重试")
+                    if is_given_up
+                    else Message("will be retried", "将重试")
+                )
+                yield (
+                    name,
+                    Message(
+                        "the last notification to {} failed, and {}", "最近一条发往 {} 的通知失败，{}", name, outlook
+                    ),
+                    delivery.error,
+                )
         if links.listen_error:
-            yield "own port", "cannot open notify.port", links.listen_error
+            yield "own port", Message("cannot open notify.port", "无法打开 notify.port"), links.listen_error
         for node, since in self._blocked_since.items():
             if snapshot.now - since >= BLOCKED_AFTER_S:
                 yield (
                     f"port of {node}",
-                    f"cannot reach notify.port of {node}",
-                    "notifications may be repeated or missing",
+                    Message("cannot reach notify.port of {}", "无法访问 {} 的 notify.port", node),
+                    Message("notifications may be repeated or missing", "通知可能重复或缺失"),
                 )
 
     async def describe_receivers(self, *, test: bool) -> NotifyJson:

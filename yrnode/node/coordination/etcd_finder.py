@@ -18,6 +18,7 @@ from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.event import EventType
 from yrnode.model.facts import Connection
 from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.message import Message
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import CurrentRevision, get_number, name_revision
 from yrnode.node.coordination.etcd_monitor import HARMLESS_OUTAGE_S
@@ -174,6 +175,14 @@ async def _probe_nodes(cluster: Cluster, nodes: list[str]) -> dict[str, Connecti
 
 
 def _describe_successor(search: EtcdSearch) -> Cause:
-    effect = "this node follows it" if search.is_followed else "without certificates, this node does not follow it"
-    found = "later replacements of nodes" if search.replacements else name_revision(search.revision)
-    return Cause(Reason.ETCD_MOVED, f"{search.successor} has {found}; {effect}")
+    effect = (
+        Message("this node follows it", "本节点将跟随它")
+        if search.is_followed
+        else Message("without certificates, this node does not follow it", "没有证书，本节点不会跟随它")
+    )
+    found = (
+        Message("later replacements of nodes", "更新的节点替换记录")
+        if search.replacements
+        else name_revision(search.revision)
+    )
+    return Cause(Reason.ETCD_MOVED, Message("{} has {}; {}", "{} 上有{}；{}", search.successor, found, effect))

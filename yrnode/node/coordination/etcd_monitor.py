@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.facts import Failure, WriteRejection
+from yrnode.model.message import Message
 from yrnode.model.snapshot import ETCD_UNREACHABLE
 from yrnode.node.problems import report_problems
 from yrnode.node.rejected_writes import build_grant_commands
@@ -68,7 +69,7 @@ class EtcdMonitor:
             except StoreError as e:
                 self._update_status(False, str(e))
             except Exception as e:
-                self._update_status(False, f"internal error: {e!r}")
+                self._update_status(False, Message("internal error: {!r}", "内部错误：{!r}", e))
                 raise
             else:
                 self._update_status(True, data_id=data_id)
@@ -89,11 +90,15 @@ class EtcdMonitor:
             self.store.failures.clear()
             cause = ETCD_UNREACHABLE
         elif isinstance(error, StoreOverloaded):
-            cause = found[REQUESTS] = Cause(Reason.ETCD_OVERLOADED, "etcd is overloaded", str(error))
+            cause = found[REQUESTS] = Cause(
+                Reason.ETCD_OVERLOADED, Message("etcd is overloaded", "etcd 过载"), str(error)
+            )
         elif failures.is_frequent and not is_outage:
-            cause = found[REQUESTS] = Cause(Reason.ETCD_ERRORS, "requests to etcd often fail", str(error))
+            cause = found[REQUESTS] = Cause(
+                Reason.ETCD_ERRORS, Message("requests to etcd often fail", "对 etcd 的请求频繁失败"), str(error)
+            )
         elif is_rejected:
-            cause = Cause(Reason.ETCD_ERRORS, "etcd rejects requests", str(error))
+            cause = Cause(Reason.ETCD_ERRORS, Message("etcd rejects requests", "etcd 拒绝请求"), str(error))
         else:
             cause = replace(ETCD_UNREACHABLE, detail=str(error))
         state.etcd_error = state.redact_cause(cause) if cause.detail else cause
@@ -107,8 +112,18 @@ class EtcdMonitor:
         previous_version = self._store_version
         self._store_version = listing.store_version
         if data_id == self._data_id and listing.store_version < previous_version:
-            detail = f"revision {listing.store_version} after {previous_version}"
-            cause = Cause(Reason.ETCD_DATA_LOST, "was restored from an older copy", detail, "etcd")
+            detail = Message(
+                "revision {0} after {1}",
+                "etcd 的 revision 从 {1} 回退到 {0}",
+                listing.store_version,
+                previous_version,
+            )
+            cause = Cause(
+                Reason.ETCD_DATA_LOST,
+                Message("was restored from an older copy", "已从较旧的副本恢复"),
+                detail,
+                "etcd",
+            )
             self.node_state.etcd_failure = Failure(time.monotonic(), cause)
             self._emit_change(EventType.ETCD_DATA_LOST, cause)
         if (not data_id or not self._data_id) and not await self._migrate_keys():
@@ -154,13 +169,21 @@ class EtcdMonitor:
                     self.store.failures.clear()
                 if previous_id and outage_s >= HARMLESS_OUTAGE_S:
                     self._record_outage(outage_s, now)
-                cause = Cause(Reason.RECOVERED, f"after an outage of {outage_s:.1f} s" if previous_id else "")
+                cause = Cause(
+                    Reason.RECOVERED,
+                    Message("after an outage of {:.1f} s", "中断了 {:.1f} 秒", outage_s) if previous_id else "",
+                )
                 self._emit_change(EventType.ETCD_AVAILABLE, cause)
             else:
-                self._emit_change(EventType.ETCD_UNAVAILABLE, Cause(Reason.CHECK_FAILED, "no response", detail))
+                self._emit_change(
+                    EventType.ETCD_UNAVAILABLE, Cause(Reason.CHECK_FAILED, Message("no response", "无响应"), detail)
+                )
         if previous_id and self._data_id != previous_id:
             state.etcd_status_since = now
-            cause = Cause(Reason.ETCD_DATA_LOST, f"data ID is {self._data_id} instead of {previous_id}")
+            cause = Cause(
+                Reason.ETCD_DATA_LOST,
+                Message("data ID is {} instead of {}", "数据 ID 为 {}，而非 {}", self._data_id, previous_id),
+            )
             self._emit_change(EventType.ETCD_DATA_LOST, cause)
 
     def _record_outage(self, outage_s: float, now: float) -> None:
@@ -168,7 +191,11 @@ class EtcdMonitor:
         self.outage_ended.set()
         known = self.node_state.etcd_failure
         if known is None or known.at < now - outage_s:
-            cause = Cause(Reason.CHECK_FAILED, f"was unavailable for {outage_s:.0f} s", component="etcd")
+            cause = Cause(
+                Reason.CHECK_FAILED,
+                Message("was unavailable for {:.0f} s", "曾有 {:.0f} 秒不可用", outage_s),
+                component="etcd",
+            )
             self.node_state.etcd_failure = Failure(now, cause)
 
     async def check_alarms(self) -> None:
@@ -196,7 +223,7 @@ class EtcdMonitor:
                 self._emit_change(EventType.ETCD_WRITES_REJECTED, cause)
         elif previous is not None:
             state.writes_accepted_since = now
-            cause = Cause(Reason.RECOVERED, f"after {now - previous.since:.0f} s")
+            cause = Cause(Reason.RECOVERED, Message("after {:.0f} s", "历时 {:.0f} 秒", now - previous.since))
             self._emit_change(EventType.ETCD_WRITES_ACCEPTED, cause)
 
     async def _read_alarms(self) -> WriteRejection | None:

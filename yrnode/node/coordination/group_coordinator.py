@@ -16,6 +16,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import RECORD_EVENTS, EventType
 from yrnode.model.facts import GroupView
 from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutState, name_revision
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.node_registrar import NodeRegistrar
@@ -102,7 +103,10 @@ class GroupCoordinator:
             incident = record.incident
             if record.state is GroupState.RUNNING and incident is not None and incident.is_final:
                 with self.node_state.catch(f"incident of {group.name}"):
-                    cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")
+                    cause = Cause(
+                        Reason.GROUP,
+                        Message("incident {}: {}", "故障 {}：{}", incident.name, describe_culprits(incident)),
+                    )
             self.events.emit(group.name, RECORD_EVENTS[record.state], cause, generation=record.generation)
             self._report_revision(group.name, group.record.rollout, record.rollout)
 
@@ -110,7 +114,7 @@ class GroupCoordinator:
         if old.revision not in ("", new.revision):
             event = EventType.REVISION_RETURNED if new.returned_from else EventType.REVISION_CHANGED
             reason = Reason.CONFIGURATION if new.returned_from else Reason.OPERATOR
-            message = f"{name_revision(new.revision)} replaces {name_revision(old.revision)}"
+            message = Message("{} replaces {}", "{} 取代{}", name_revision(new.revision), name_revision(old.revision))
             self.events.emit(target, event, Cause(reason, message, new.return_reason))
 
     def _save_clean_generation(self, name: str, generation: int) -> bool:
@@ -164,7 +168,7 @@ class GroupCoordinator:
         save = self.save_requests()
         if await threads.wait_until_done(save, CONFIRM_TIMEOUT_S):
             return describe_save_error(save)
-        return f"state_dir did not respond within {CONFIRM_TIMEOUT_S:g} s"
+        return Message("state_dir did not respond within {:g} s", "state_dir 未在 {:g} 秒内响应", CONFIRM_TIMEOUT_S)
 
     def follow_save(self, name: str, save: Future[None], problem: str, repeat: Callable[[], object]) -> None:
         """Report the result when the save has ended, and call `repeat` some time after a failure.

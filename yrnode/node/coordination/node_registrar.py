@@ -26,6 +26,7 @@ from yrnode.model.cluster import NodeRegistration
 from yrnode.model.escalation import EscalationReport
 from yrnode.model.event import EventType
 from yrnode.model.incident import NodeHealth
+from yrnode.model.message import Message
 from yrnode.model.replacement import Shutdown
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
@@ -209,16 +210,21 @@ class NodeRegistrar:
             return
         self._written = registration
         if self._key_lease not in (0, lease):
-            why = f"etcd did not renew it within {LEASE_TTL_S} s"
+            why = Message("etcd did not renew it within {} s", "etcd 未在 {} 秒内续约", LEASE_TTL_S)
             if stalled_s := get_monitor().get_stalled_s(time.monotonic() - LEASE_TTL_S):
-                why = f"yrnode stalled for {stalled_s:.0f} s"
-            message = f"{why}; the node is registered again"
+                why = Message("yrnode stalled for {:.0f} s", "yrnode 停顿了 {:.0f} 秒", stalled_s)
+            message = Message("{}; the node is registered again", "{}；节点已重新注册", why)
             self.events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))
         self._create_revision = kv.create_revision if kv else result.store_version
         self._key_lease = lease
         self._taken_since = None
         state.holds_name = True
-        record_node_check(state, self.events, NAME_CHECK, ok(f"this daemon holds the name {state.node_name}"))
+        record_node_check(
+            state,
+            self.events,
+            NAME_CHECK,
+            ok(Message("this daemon holds the name {}", "本节点的 yrnode 持有名称 {}", state.node_name)),
+        )
         state.wake.set()
 
     def _record_other_holder(self, holder: NodeRegistration) -> None:
@@ -231,9 +237,19 @@ class NodeRegistrar:
             return
         # The holder keeps its name during an upgrade or a short interruption of its network.
         self._reserved_until = now + state.settings.network_timeout_s + LEASE_TTL_S
-        problem = f"another yrnode, on host {holder.hostname}, holds the name {state.node_name}"
-        advice = "this one starts nothing: stop one of the two, or correct --node"
-        record_node_check(state, self.events, NAME_CHECK, fail(f"{problem}; {advice}"), Reason.NODE_CONFLICT)
+        problem = Message(
+            "another yrnode, on host {}, holds the name {}",
+            "主机 {} 上的另一个 yrnode 持有名称 {}",
+            holder.hostname,
+            state.node_name,
+        )
+        advice = Message(
+            "this one starts nothing: stop one of the two, or correct --node",
+            "本 yrnode 不会启动任何组件：请停止其中一个，或更正 --node",
+        )
+        record_node_check(
+            state, self.events, NAME_CHECK, fail(Message("{}; {}", "{}；{}", problem, advice)), Reason.NODE_CONFLICT
+        )
 
     async def close(self, *, revoke: bool = True) -> None:
         """End the registration.

@@ -15,6 +15,7 @@ from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message
 from yrnode.model.npu import NodeNpus
 from yrnode.model.restart_check import RestartCheck, RestartQuery
 from yrnode.model.revision import name_revision
@@ -233,7 +234,7 @@ class NodeHandle:
         accepted = dict[str, str]()
         with contextlib.suppress(StoreError):
             accepted = await self.supervisor.revisions.store.list_acceptances()
-        verb = f"rollout of {name_revision(state.revisions.current)}"
+        verb = Message("rollout of {}", "上线{}", name_revision(state.revisions.current))
         cause, origin = operator_requests.create_causes(state, verb, requester, step.reason)
         answer = request_rollout(state, step, cause, time.monotonic(), accepted)
         if answer["attempt"]:
@@ -246,7 +247,9 @@ class NodeHandle:
         """Request a rollback after a failed traffic check: see `rollout.request_rollback`."""
         self._require_control()
         state = self.supervisor.node_state
-        cause, origin = operator_requests.create_causes(state, "rollback", requester, "the traffic check has failed")
+        cause, origin = operator_requests.create_causes(
+            state, "rollback", requester, Message("the traffic check has failed", "流量检查未通过")
+        )
         request_rollback(state, request, cause, time.monotonic())
         event = self.events.emit(request.target, EventType.OPERATOR_RESTART, origin)
         state.wake.set()

@@ -16,7 +16,9 @@ from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutState
+from yrnode.model.text import join_names
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.runner.component_runner import ComponentRunner, Runners
 from yrnode.node.runner.successor import end_abandoned_successor
@@ -80,9 +82,15 @@ def _detect_killed_node(node_state: NodeState, runners: Runners, events: EventLo
     independent = {instance.spec.group or name for name, instance in instances.items()}
     if len(independent) < 2 or not all(instance.had_exited for instance in instances.values()):
         return
-    message = f"{', '.join(instances)} restart; the usual cause is a lack of memory: see journalctl -g oom"
+    message = Message(
+        "{} restart; the usual cause is a lack of memory: see journalctl -g oom",
+        "{} 将重启；常见原因是内存不足，请查看 journalctl -g oom",
+        join_names(instances),
+    )
     events.emit("yrnode", EventType.NODE_KILLED, Cause(Reason.HOST_KILLED, message))
-    cause = Cause(Reason.HOST_KILLED, "lost all its processes at once", node=node_state.node_name)
+    cause = Cause(
+        Reason.HOST_KILLED, Message("lost all its processes at once", "的所有进程同时消失"), node=node_state.node_name
+    )
     for name in instances:
         node_state.record_exit(name, cause, time.monotonic())
 
@@ -98,8 +106,12 @@ def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str
         except json_file.UnreadableFile as e:
             renamed = json_file.rename_unreadable(path)
             record = None
-            result = f"renamed to {renamed.name}" if renamed else "remove it"
-            problems.append(f"instance record unreadable: {e}; {result}")
+            result = (
+                Message("renamed to {}", "已重命名为 {}", renamed.name)
+                if renamed
+                else Message("remove it", "请将其删除")
+            )
+            problems.append(Message("instance record unreadable: {}; {}", "无法读取实例记录：{}；{}", e, result))
         # Without a record, it is rebuilt from marked processes.
         record = record or adoption.find_marked_record(runner.view.spec, runner.owner)
         instance = runner.adopt_instance(record) if record is not None else None
@@ -109,7 +121,9 @@ def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str
     except Exception as e:
         # The other components are still adopted. The clean-up before the next start ends this one's processes.
         log.exception("%s: cannot be adopted", runner.name)
-        problems.append(f"cannot adopt its instance, which is restarted: {e!r}")
+        problems.append(
+            Message("cannot adopt its instance, which is restarted: {!r}", "无法接管其实例，将重启：{!r}", e)
+        )
     return problems
 
 
@@ -122,7 +136,10 @@ def _create_view(view: ComponentView, instance: Instance, now: float) -> Compone
         view,
         state=ComponentState.READY if is_ready else ComponentState.STARTING,
         since=started_at if record.ready_at is None else record.ready_at,
-        cause=Cause(Reason.START, f"instance {record.instance} was started by a previous yrnode"),
+        cause=Cause(
+            Reason.START,
+            Message("instance {} was started by a previous yrnode", "实例 {} 由此前的 yrnode 启动", record.instance),
+        ),
         instance=record.instance,
         generation=record.generation,
         group_generation=record.group_generation,
@@ -146,7 +163,12 @@ def _restore_group(group: GroupView, persisted_state: PersistedState, node_state
     generation = max(generations, default=0)
     if not generation:
         return group
-    cause = Cause(Reason.START, "the group record was lost, but members of the group are running")
+    cause = Cause(
+        Reason.START,
+        Message(
+            "the group record was lost, but members of the group are running", "组记录已丢失，但该组的成员仍在运行"
+        ),
+    )
     is_incomplete = len(running) < len(group.members) or len(generations) > 1
     if group.kind is GroupKind.SERVING and is_incomplete:
         record = GroupRecord(generation + 1, GroupState.STOPPING, cause, rollout=rollout)

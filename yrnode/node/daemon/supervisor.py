@@ -15,6 +15,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import COMPONENT_EVENTS, EventType
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentOperation
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
 from yrnode.node.clock_monitor import ClockMonitor
@@ -85,14 +86,16 @@ class Supervisor:
     def shut_down(self) -> None:
         """Stop all components in order."""
         if not self.node_state.shutting_down:
-            cause = Cause(Reason.SHUTDOWN, "stopping all components")
+            cause = Cause(Reason.SHUTDOWN, Message("stopping all components", "正在停止所有组件"))
             self.events.emit("yrnode", EventType.SHUTTING_DOWN, cause)
             self.node_state.begin_shutdown(list_stop_requests(self.node_state))
             self.node_state.wake.set()
 
     def detach(self) -> None:
         """End the loop, but leave all components running. The next daemon adopts them."""
-        self.events.emit("yrnode", EventType.DETACHED, Cause(Reason.SHUTDOWN, "components keep running"))
+        self.events.emit(
+            "yrnode", EventType.DETACHED, Cause(Reason.SHUTDOWN, Message("components keep running", "组件继续运行"))
+        )
         self.detached = True
         self.node_state.wake.set()
 
@@ -106,7 +109,9 @@ class Supervisor:
                 has_acted = self._reconcile(started_at)
             except Exception as e:
                 log.exception("reconcile failed")
-                cause = Cause(Reason.INTERNAL_ERROR, f"reconcile failed: {e!r}; retrying")
+                cause = Cause(
+                    Reason.INTERNAL_ERROR, Message("reconcile failed: {!r}; retrying", "调谐失败：{!r}；正在重试", e)
+                )
                 self.events.emit("yrnode", EventType.RECONCILE_FAILED, cause)
                 await asyncio.sleep(ERROR_PAUSE_S)
                 continue
@@ -199,7 +204,10 @@ class Supervisor:
                 return self.groups.perform_action(action, now)
         except Exception as e:
             log.exception("%s of %s failed", action.operation.value, action.name)
-            cause = Cause(Reason.INTERNAL_ERROR, f"{action.operation.value} failed: {e!r}; retrying")
+            cause = Cause(
+                Reason.INTERNAL_ERROR,
+                Message("{} failed: {!r}; retrying", "{} 失败：{!r}；正在重试", action.operation.value, e),
+            )
             self.groups.warnings.report_problem(action.name, cause)
             return False
 

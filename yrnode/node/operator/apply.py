@@ -25,6 +25,7 @@ from yrnode.model.event import CONFIG, EventType
 from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
+from yrnode.model.message import Message
 from yrnode.model.named_key import NamedKeys
 from yrnode.model.redaction import find_secret_values
 from yrnode.model.rendered import RenderedRevision
@@ -163,7 +164,10 @@ async def apply_revision(
         if request.dry_run or not is_changed:
             return answer
         await _store_revision(sync, new.revision, snapshot.cluster, with_text=with_text)
-        cause = Cause(Reason.OPERATOR, f"revision {revision.number}, by {requester.identity}")
+        cause = Cause(
+            Reason.OPERATOR,
+            Message("revision {}, by {}", "修订版本 {}，由 {} 执行", revision.number, requester.identity),
+        )
         sync.events.emit(CONFIG, EventType.OPERATOR_APPLY, cause)
         await sync.load_revisions(new.revision.id)
     with contextlib.suppress(StoreError):

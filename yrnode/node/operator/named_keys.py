@@ -20,6 +20,7 @@ from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Name
+from yrnode.model.message import Message
 from yrnode.model.named_key import (
     MAX_NAME_LENGTH,
     MAX_VALID_KEYS,
@@ -223,7 +224,9 @@ class KeyCommands:
         return requester.describe(self.sync.node_state.node_name)
 
     def _emit(self, event: EventType, name: str, requester: Requester) -> None:
-        self.revisions.events.emit(CONFIG, event, Cause(Reason.OPERATOR, f"{name}, by {requester.identity}"))
+        self.revisions.events.emit(
+            CONFIG, event, Cause(Reason.OPERATOR, Message("{}, by {}", "{}，由 {} 执行", name, requester.identity))
+        )
 
     # after a change
 

@@ -25,7 +25,9 @@ from yrnode.model.identity import Requester
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutRequest
+from yrnode.model.terms import name_operation
 from yrnode.model.timeouts import ACCEPT_TIMEOUT_S
 from yrnode.node import background
 from yrnode.node.state import NodeState
@@ -59,9 +61,16 @@ def create_causes(node_state: NodeState, verb: str, requester: Requester, reason
 
     The first is like "stop requested by root on a: kernel update". Only the second has the requester's full identity.
     """
-    suffix = f": {reason}" if reason else ""
-    short = f"{verb} requested by {requester.user} on {node_state.node_name}{suffix}"
-    full = f"by {requester.identity}{suffix}"
+    suffix = Message(": {}", "：{}", reason) if reason else ""
+    short = Message(
+        "{0} requested by {1} on {2}{3}",
+        "{1} 在 {2} 上请求{0}{3}",
+        name_operation(verb),
+        requester.user,
+        node_state.node_name,
+        suffix,
+    )
+    full = Message("by {}{}", "由 {} 执行{}", requester.identity, suffix)
     return Cause(Reason.OPERATOR, node_state.redact(short)), Cause(Reason.OPERATOR, node_state.redact(full))
 
 

@@ -16,6 +16,7 @@ from yrnode.model.group import Phase
 from yrnode.model.identity import Requester
 from yrnode.model.layout import ROUTER
 from yrnode.model.limits import Delay, Name, Text
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.operator.operator_requests import create_causes, record_request
 from yrnode.node.state import NodeState
@@ -135,7 +136,7 @@ async def replace_node(
     plan = plan_replacement(request, snapshot)
     if request.dry_run:
         return plan
-    cause, _ = create_causes(state, f"replacement of {request.old}", requester, request.reason)
+    cause, _ = create_causes(state, Message("replacement of {}", "替换 {}", request.old), requester, request.reason)
     if plan["needs_drain"]:
         if not find_node_stop(request.old, snapshot):
             # The node itself carries the request out.

@@ -13,15 +13,16 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.explain.status.logged_traffic import HISTORY_S, LoggedTraffic
+from yrnode.model.message import Message
 from yrnode.model.traffic import MAX_GAP_S, WINDOW_S, ClientTraffic, FailedRequest, NodeTraffic
 from yrnode.node.state import NodeState
 from yrnode.process import access_log_reader as reader
 from yrnode.relay.protocol.request_record import RequestRecord
 
 PERIOD_S = 2.0
-NOT_READ = "its access log has not been read yet"
-OFF = "router.access_log_size is 0"
-INCOMPLETE = "its access log lacks requests of the last minute"
+NOT_READ = Message("its access log has not been read yet", "尚未读取其访问日志")
+OFF = Message("router.access_log_size is 0", "router.access_log_size 为 0")
+INCOMPLETE = Message("its access log lacks requests of the last minute", "其访问日志缺少最近 1 分钟的请求")
 
 
 @dataclass(frozen=True)
@@ -96,7 +97,7 @@ class AccessLogWatch:
         try:
             self._sample = await asyncio.to_thread(self._follower.read, time.time(), is_dropping=is_dropping)
         except OSError as e:
-            self._error = f"its access log cannot be read: {e.strerror or e}"
+            self._error = Message("its access log cannot be read: {}", "无法读取其访问日志：{}", e.strerror or e)
         else:
             self._error = ""
 

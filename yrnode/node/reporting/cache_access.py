@@ -6,6 +6,7 @@ from yrnode.model.cache_keys import CacheKeys, find_cache_keys
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import PAST_STARTUP, Tier
+from yrnode.model.message import Message
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.components.cache_keys import choose_keys, find_worker
@@ -51,10 +52,17 @@ class CacheAccessWatch:
 def _find_problem(view: ComponentView, pid: int, expected: CacheKeys) -> Cause | None:
     if view.spec.tier is Tier.CACHE:
         return (
-            None if has_key_flags(pid) else Cause(Reason.CACHE_KEYS, "accepts every client", WITHOUT_KEYS, view.name)
+            None
+            if has_key_flags(pid)
+            else Cause(Reason.CACHE_KEYS, Message("accepts every client", "接受任何客户端"), WITHOUT_KEYS, view.name)
         )
     # A process may overwrite its environment, so missing keys show nothing.
     if find_cache_keys(read_environment(pid)) in (None, expected):
         return None
-    detail = "the keys have changed since its start"
-    return Cause(Reason.CACHE_KEYS, "cannot use the cache, because the worker rejects its keys", detail, view.name)
+    detail = Message("the keys have changed since its start", "密钥在其启动后已变更")
+    return Cause(
+        Reason.CACHE_KEYS,
+        Message("cannot use the cache, because the worker rejects its keys", "无法使用缓存：worker 拒绝了它的密钥"),
+        detail,
+        view.name,
+    )

@@ -18,6 +18,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import Affected, IncidentSummary
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.node.state import NodeState
@@ -152,7 +153,7 @@ class IncidentTracker:
             self._phases.pop(other, None)
             if merged := self._open.pop(other, None):
                 affected += merged.affected
-                cause = Cause(Reason.GROUP, f"it is a part of {name}")
+                cause = Cause(Reason.GROUP, Message("it is a part of {}", "属于故障 {}", name))
                 self._events.emit(other, EventType.INCIDENT_MERGED, cause, incident=merged)
         parts = tuple(dict.fromkeys((*(known.merged if known else ()), *summary.merged)))
         request = summary.deadly_request or (known.deadly_request if known else "")
@@ -216,6 +217,6 @@ class IncidentTracker:
             times["routed"] = snapshot.now
         phases = {phase: round(max(0.0, at - began_at), 3) for phase, at in times.items()}
         summary = replace(summary, duration_s=snapshot.now - began_at, phases=phases)
-        cause = Cause(Reason.RECOVERED, f"after {format_time_span(summary.duration_s)}")
+        cause = Cause(Reason.RECOVERED, Message("after {}", "历时 {}", format_time_span(summary.duration_s)))
         self._events.emit(name, EventType.INCIDENT_CLOSED, cause, incident=summary)
         self._closed.append(summary)

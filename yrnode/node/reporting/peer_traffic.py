@@ -17,6 +17,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_groups, list_node_servers
 from yrnode.config.ports import find_peer_port
 from yrnode.model.json_text import parse_json
+from yrnode.model.message import Message
 from yrnode.model.npu import NodeNpus
 from yrnode.model.restart_check import RestartCheck, RestartQuery
 from yrnode.model.traffic import NodeTraffic
@@ -27,8 +28,8 @@ from yrnode.store.credentials import Credentials, ReloadingContext
 from yrnode.store.http_responses import MAX_PAGE_BYTES, read_at_most
 from yrnode.util.timing import run_with_timeout
 
-NO_CERTIFICATES = "other nodes are reached only with certificates"
-NOT_REPORTING = "yrnode does not report there"
+NO_CERTIFICATES = Message("other nodes are reached only with certificates", "有证书才能访问其他节点")
+NOT_REPORTING = Message("yrnode does not report there", "该节点的 yrnode 未上报状态")
 TIMEOUT_S = 1.5
 """The timeout for all nodes together, because `yrnode status` waits for them."""
 EVIDENCE_TIMEOUT_S = 5.0
@@ -42,7 +43,7 @@ PERIOD_PER_NODE_S = 0.1
 T = TypeVar("T")
 
 
-class _FailedRequest(str):
+class _FailedRequest(Message):
     """Why a node has not responded this time. Any other problem lasts."""
 
 
@@ -144,25 +145,30 @@ class PeerTraffic:
                 sending = self._send(cluster, node, context, request)
                 return await run_with_timeout(sending, request.timeout_s)
             except (aiohttp.ClientError, asyncio.TimeoutError, ValueError) as e:
-                return _FailedRequest(describe_request_error(e))
+                return _FailedRequest("{}", "{}", describe_request_error(e))
 
         try:
             await run_with_timeout(context.reload(), TIMEOUT_S)
         except (OSError, asyncio.TimeoutError) as e:
-            return dict.fromkeys(nodes, f"etcd.tls cannot be used: {describe_request_error(e)}")
+            return dict.fromkeys(
+                nodes, Message("etcd.tls cannot be used: {}", "无法使用 etcd.tls：{}", describe_request_error(e))
+            )
         return dict(zip(nodes, await asyncio.gather(*map(read, nodes)), strict=True))
 
     async def _send(
         self, cluster: Cluster, node: str, context: ReloadingContext, request: _PeerRequest[T]
     ) -> T | str:
         if (port := find_peer_port(cluster, node)) is None:
-            return "a component there uses the default port of api.peer_port"
+            return Message(
+                "a component there uses the default port of api.peer_port",
+                "该节点有组件占用了 api.peer_port 的默认端口",
+            )
         url = f"https://{cluster.nodes[node].address}:{port}{request.path}"
         send = self._http.get if request.body is None else partial(self._http.post, json=request.body)
         async with self._slots, send(url, ssl=context, allow_redirects=False) as response:
             # One certificate may be valid for all nodes.
             if response.headers.get("Yrnode-Node") != f"{cluster.cluster}/{node}":
-                return "another program responds on api.peer_port"
+                return Message("another program responds on api.peer_port", "api.peer_port 上响应的是其他程序")
             if response.status != 200:
-                return _FailedRequest(f"HTTP {response.status}")
+                return _FailedRequest("HTTP {}", "HTTP {}", response.status)
             return codec.load_record(request.kind, parse_json(await read_at_most(response, MAX_PAGE_BYTES)))

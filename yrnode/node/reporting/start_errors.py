@@ -8,6 +8,7 @@ import time
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import RUNNING
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.problems import report_problems
 from yrnode.node.runner.runner_set import RunnerSet
@@ -27,7 +28,11 @@ async def read_start_errors(state: NodeState, events: EventLog, runners: RunnerS
     for view in snapshot.components.values():
         unit = view.restart_unit
         if awaited.get(unit) and unit not in found and (error := await _read_error(view, runners, snapshot)):
-            message = f"has an error in its log, which may explain why {awaited[unit]} does not start"
+            message = Message(
+                "has an error in its log, which may explain why {} does not start",
+                "的日志中有错误，可能是 {} 无法启动的原因",
+                awaited[unit],
+            )
             found[unit] = Cause(Reason.LOGGED_ERROR, message, error, view.name)
     report_problems(state, events, "start errors", found)
 

@@ -24,6 +24,7 @@ from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView
 from yrnode.model.known_errors import PROCESS_DIED, name_error
 from yrnode.model.lifecycle import Tier
+from yrnode.model.message import Message, join_messages
 from yrnode.model.redaction import shorten_text
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
@@ -123,9 +124,12 @@ class SystemDetails:
         if not kills:
             return ""
         if cause.signal == signal.SIGKILL:
-            message = "was killed by the kernel: out of memory"
+            message = Message("was killed by the kernel: out of memory", "因内存不足被内核终止")
         elif _may_have_been_killed(view, cause) and len(kills) > self._count_unexplained_kills(kills[0]):
-            message = "lost a process, probably killed by the kernel: out of memory"
+            message = Message(
+                "lost a process, probably killed by the kernel: out of memory",
+                "丢失了一个进程，很可能因内存不足被内核终止",
+            )
         else:
             return ""
         self._oom_kills.times.remove(kills[0])
@@ -141,16 +145,33 @@ class SystemDetails:
     def _describe_memory(self) -> str:
         limits = self._control_group.read_limits("memory")
         if not limits:
-            return "no memory limit found: see the memory of the host"
+            return Message("no memory limit found: see the memory of the host", "未发现内存上限：请查看主机内存")
         limit = limits[0]
         sizes = {"limit": limit.maximum, "peak": limit.peak, "now": limit.used}
-        values = ", ".join(f"{name} {size // 1024**2} MiB" for name, size in sizes.items() if size is not None)
-        return f"memory {values} in {limit.directory}"
+        values = join_messages(
+            ", ",
+            (
+                Message("{} {} MiB", "{} {} MiB", name, size // 1024**2)
+                for name, size in sizes.items()
+                if size is not None
+            ),
+        )
+        return Message("memory {0} in {1}", "{1} 的内存：{0}", values, limit.directory)
 
     def _describe_task_limit(self) -> str:
         limits = self._control_group.read_limits("pids")
-        values = f": limit {limits[0].maximum}, now {limits[0].used} in {limits[0].directory}" if limits else ""
-        return f"task limit reached{values}"
+        values = (
+            Message(
+                ": limit {0}, now {1} in {2}",
+                "：上限 {0}，{2} 中现有 {1} 个",
+                limits[0].maximum,
+                limits[0].used,
+                limits[0].directory,
+            )
+            if limits
+            else ""
+        )
+        return Message("task limit reached{}", "已达到任务数上限{}", values)
 
     # In the background
 
@@ -183,7 +204,14 @@ class SystemDetails:
         count = sum(time.monotonic() - at <= KERNEL_LOG_S for at in self._oom_kills.times)
         if not count:
             return []
-        return [f"OOM kills of unknown processes in the last minute: {count}; {self._describe_memory()}"]
+        return [
+            Message(
+                "OOM kills of unknown processes in the last minute: {}; {}",
+                "最近 1 分钟内有 {} 个未知进程因 OOM 被终止；{}",
+                count,
+                self._describe_memory(),
+            )
+        ]
 
     async def _report_npus(self, failures: dict[str, Cause]) -> None:
         specs = (view.spec for name, view in self._node_state.components.items() if name in failures)
@@ -193,9 +221,13 @@ class SystemDetails:
         numbers = {number for rank in ranks for number in rank.device_shares}
         faults, broken = await asyncio.to_thread(read_npu_faults, numbers, ranks[0].env)
         for rank in ranks:
-            if found := [f"NPU {number}: {faults[number]}" for number in rank.device_shares if number in faults]:
+            if found := [
+                Message("NPU {}: {}", "NPU {}：{}", number, faults[number])
+                for number in rank.device_shares
+                if number in faults
+            ]:
                 npu = next((str(number) for number in rank.device_shares if number in broken), "")
-                self._emit(rank.name, failures[rank.name], "; ".join(found), npu)
+                self._emit(rank.name, failures[rank.name], join_messages("; ", found), npu)
 
     def _emit(self, target: str, failure: Cause, finding: str, npu: str = "") -> None:
         self._events.emit(target, EventType.SYSTEM_DETAIL, Cause(failure.reason, self._shorten(finding)), subject=npu)
@@ -220,7 +252,12 @@ def _may_have_been_killed(view: ComponentView, cause: Cause) -> bool:
 
 
 def _prepend_detail(cause: Cause, text: str) -> Cause:
-    return replace(cause, detail=shorten_text(f"{text}; {cause.detail}" if cause.detail else text, MAX_DETAIL_LENGTH))
+    return replace(
+        cause,
+        detail=shorten_text(
+            Message("{}; {}", "{}；{}", text, cause.detail) if cause.detail else text, MAX_DETAIL_LENGTH
+        ),
+    )
 
 
 # The system's tools. Each runs for a limited time, in a thread. A missing one finds nothing.
@@ -255,9 +292,11 @@ def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> tuple[d
         for number in numbers:
             device = devices.get(number)
             if device is None and result.error:
-                faults[number].append(f"health unknown ({npus.TOOL}: {result.error})")
+                faults[number].append(
+                    Message("health unknown ({}: {})", "健康状态未知（{}：{}）", npus.TOOL, result.error)
+                )
             elif device is not None and device.health != "OK":
-                faults[number].append(f"health {device.condition}")
+                faults[number].append(Message("health {}", "健康状态 {}", device.condition))
                 if device.is_faulty:
                     broken.add(number)
     if driver.has_tool(npus.LINK_TOOL):
@@ -265,9 +304,9 @@ def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> tuple[d
         for number, link in links.items():
             # If no link is up, these ports have no cables or their switch has failed. Neither is an NPU's fault.
             if link == "DOWN" and "UP" in links.values():
-                faults[number].append("link DOWN")
+                faults[number].append(Message("link DOWN", "链路 DOWN"))
                 broken.add(number)
     for number, physical in driver.find_physical_numbers(numbers).items():
         if faults[number] and physical != number:
-            faults[number].append(f"physical number {physical}")
-    return {number: ", ".join(found) for number, found in faults.items() if found}, broken
+            faults[number].append(Message("physical number {}", "物理编号 {}", physical))
+    return {number: join_messages(", ", found) for number, found in faults.items() if found}, broken

@@ -14,6 +14,7 @@ from yrnode.config.etcd_security import uses_default_tls
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
+from yrnode.model.message import Message
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import (
     FIRST_READING,
@@ -191,12 +192,19 @@ class RevisionSync:
                     known = await asyncio.to_thread(load_with_keys, self.library.renderer, revision)
                 loaded[revision_id] = known
             except UsageError as e:
-                problem = f"yrnode {__version__} cannot read it, and may need an upgrade: {e.lines[0]}"
+                problem = Message(
+                    "yrnode {} cannot read it, and may need an upgrade: {}",
+                    "yrnode {} 无法读取它，可能需要升级：{}",
+                    __version__,
+                    e.lines[0],
+                )
                 unavailable[revision_id] = self.node_state.redact(problem)
             except (RequestRejected, StoreError) as e:
                 unavailable[revision_id] = str(e)
             except OSError as e:
-                unavailable[revision_id] = f"it cannot be saved: {e.filename}: {e.strerror}"
+                unavailable[revision_id] = Message(
+                    "it cannot be saved: {}: {}", "无法保存：{}：{}", e.filename, e.strerror
+                )
         return loaded, unavailable
 
     async def _fetch_revision(self, revision_id: str) -> Revision:
@@ -251,10 +259,20 @@ class RevisionSync:
 
     def _report_current(self, revision: Revision, before: RevisionView) -> None:
         if revision.id != before.current:
-            replaced = "this node's file" if before.is_provisional else name_revision(before.current)
+            replaced = (
+                Message("this node's file", "本节点的文件")
+                if before.is_provisional
+                else name_revision(before.current)
+            )
             if not before.is_provisional and revision.number == get_number(before.current):
-                replaced = "another one with this number, which etcd has lost"
-            message = f"revision {revision.number} replaces {replaced}; applied by {revision.applied_by or '?'}"
+                replaced = Message("another one with this number, which etcd has lost", "etcd 已丢失的同号修订版本")
+            message = Message(
+                "revision {} replaces {}; applied by {}",
+                "修订版本 {} 取代{}；由 {} 应用",
+                revision.number,
+                replaced,
+                revision.applied_by or "?",
+            )
             self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.OPERATOR, message))
 
     async def _write_back(self) -> None:
@@ -269,7 +287,12 @@ class RevisionSync:
             if is_written and not snapshot.revisions.is_provisional:
                 stored = snapshot.cluster.current_revision
                 found = name_revision(stored.id) if stored else "none"
-                message = f"revision {current.revision.number} is current; etcd had {found}"
+                message = Message(
+                    "revision {} is current; etcd had {}",
+                    "当前为修订版本 {}；etcd 中原为{}",
+                    current.revision.number,
+                    found,
+                )
                 self.events.emit(CONFIG, EventType.REVISION_RESTORED, Cause(Reason.RECOVERED, message))
         if not snapshot.cluster_synced or snapshot.revisions.is_provisional:
             return

@@ -22,6 +22,7 @@ from yrnode.model.event import CONFIG, EventType
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import RevisionCheck, get_number, list_hashes, name_revision
 from yrnode.model.snapshot import Snapshot
@@ -226,7 +227,9 @@ class RevisionValidator:
     def _record_check(self, check: RevisionCheck) -> None:
         previous = self._state.revisions.check
         if check.problem and (previous.revision != check.revision or not previous.problem):
-            cause = Cause(Reason.CONFIGURATION, f"{name_revision(check.revision)}: {check.problem}")
+            cause = Cause(
+                Reason.CONFIGURATION, Message("{}: {}", "{}：{}", name_revision(check.revision), check.problem)
+            )
             self._events.emit(CONFIG, EventType.REVISION_REJECTED, cause)
         self._state.revisions = replace(self._state.revisions, check=check)
         self._state.wake.set()
@@ -275,7 +278,7 @@ def _find_spare_problem(renderer: Renderer, current: LoadedRevision) -> str:
         except UsageError as e:
             problem = e.lines[0]
         if problem:
-            return f"in place of {node}: {problem}"
+            return Message("in place of {}: {}", "接替 {} 时：{}", node, problem)
     return ""
 
 

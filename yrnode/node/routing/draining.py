@@ -26,6 +26,7 @@ from yrnode.model.event import EventType
 from yrnode.model.facts import Connection
 from yrnode.model.identity import Requester
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message, join_messages
 from yrnode.model.routing import Backend, DrainStatus
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
@@ -131,7 +132,9 @@ class Draining:
             operator_requests.record_request(self._node_state, target, cause, drain_s=drain_s, command=command)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)
             if was_stopped and not is_remote:
-                self._events.emit(target, EventType.DRAINED, Cause(Reason.OPERATOR, "it was already stopped"))
+                self._events.emit(
+                    target, EventType.DRAINED, Cause(Reason.OPERATOR, Message("it was already stopped", "此前已停止"))
+                )
             answer["save_error"] = await self._groups.confirm_requests_saved()
         return answer
 
@@ -201,7 +204,9 @@ class Draining:
         errors = [] if status.deregistered else await asyncio.gather(*removals)
         error = next(filter(None, errors), "")
         if lagging := list_lagging_routers(self._access, self._node_state, drain.groups):
-            error = error or f"the router on {lagging[0]} still has the ranks"
+            error = error or Message(
+                "the router on {} still has the ranks", "{} 上的路由尚未移出这些 rank", lagging[0]
+            )
         counts = await self._count_by_rank(drain.groups)
         total = _sum_counts(counts.values())
         busy = [_describe_requests(rank, count) for rank, count in counts.items() if count != 0]
@@ -210,17 +215,19 @@ class Draining:
         if total == 0 and (status.idle_polls or goals):
             access = self._access
             total, goals = await count_pending_transfers(access.http, access.cluster, drain.groups, goals, lost)
-            busy += ["decode may still fetch their blocks"] if total != 0 else []
+            busy += (
+                [Message("decode may still fetch their blocks", "decode 可能仍在读取其 KV 块")] if total != 0 else []
+            )
         if drain.target == self._node_state.node_name and self._is_router_stopping():
             # It exits after its last request, which may be one for a group on other nodes.
             total = total or None
-            busy.append("the router finishes its requests")
+            busy.append(Message("the router finishes its requests", "路由正在完成其请求"))
         return replace(
             status,
             deregistered=status.deregistered or not error,
             unfinished_requests=total,
             idle_polls=status.idle_polls + 1 if total == 0 and not lagging else 0,
-            detail=self._node_state.redact(error) or ", ".join(busy),
+            detail=self._node_state.redact(error) or join_messages(", ", busy),
             transfer_goals=goals,
         )
 
@@ -287,8 +294,12 @@ def _list_joint_groups(request: OperatorRequest, stopping: Mapping[str, Operator
 
 def _describe_requests(rank: str, count: int | None) -> str:
     if count is None:
-        return f"{rank} does not report its requests"
-    return f"{rank} has 1 request" if count == 1 else f"{rank} has {count} requests"
+        return Message("{} does not report its requests", "{} 未上报其请求数", rank)
+    return (
+        Message("{} has 1 request", "{} 还有 1 个请求", rank)
+        if count == 1
+        else Message("{} has {} requests", "{} 还有 {} 个请求", rank, count)
+    )
 
 
 def _sum_counts(counts: Collection[int | None]) -> int | None:

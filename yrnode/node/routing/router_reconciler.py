@@ -14,8 +14,10 @@ from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
+from yrnode.model.message import Message
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.terms import name_state
 from yrnode.model.text import shorten_names
 from yrnode.node import background
 from yrnode.node.routing.router_access import RouterAccess
@@ -34,6 +36,11 @@ from yrnode.telemetry.events import EventLog
 from yrnode.util.failure_counts import FAILURES
 from yrnode.util.timing import compute_backoff, wait_for_event
 
+_REQUEST_KINDS = {
+    Role.REGULAR: Message("regular", "常规"),
+    Role.PREFILL: Message("prefill", " prefill "),
+    Role.DECODE: Message("decode", " decode "),
+}
 _READ = "read the ranks of the router"
 _CHANGE = "change the ranks of the router"
 MAX_RANK_EVENTS = 4
@@ -135,7 +142,10 @@ class RouterReconciler:
 
     def update_desired_state(self, snapshot: Snapshot) -> None:
         """Evaluate which backends the router should have, and wake the reconcile loop if anything has changed."""
-        former = dict.fromkeys(self._access.former_backends, DesiredBackend(Desired.ABSENT, "of a previous revision"))
+        former = dict.fromkeys(
+            self._access.former_backends,
+            DesiredBackend(Desired.ABSENT, Message("of a previous revision", "属于此前的修订版本")),
+        )
         desired = evaluate_backends(self._access.backends, snapshot) | former
         router = snapshot.components.get(ROUTER)
         self._node_state.relay_backends = select_relay_backends(self._access.backends, desired, snapshot)
@@ -190,13 +200,15 @@ class RouterReconciler:
         router = self._node_state.components.get(ROUTER)
         client = self._access.clients.get(self._node_state.node_name)
         if router is None or (client is None and not router.spec.is_relay):
-            self._publish_status("yrnode cannot manage the backends of this kind of router")
+            self._publish_status(
+                Message("yrnode cannot manage the backends of this kind of router", "yrnode 无法管理此类路由的后端")
+            )
             return RECONCILE_PERIOD_S
         if self._adopted is None:
             # An adopted router had its backends before yrnode was restarted.
             self._adopted = bool(router.instance) and not router.exit_unobserved
         if router.state not in RUNNING or router.exit_cause is not None or not router.instance:
-            self._publish_status(f"router is {router.state.value}")
+            self._publish_status(Message("router is {}", "路由{}", name_state(router.state)))
             return RECONCILE_PERIOD_S
         if router.succession is not None and self._instance:
             # A relay's successor has the same backends.
@@ -292,11 +304,21 @@ class RouterReconciler:
             if status.serving and backend.url not in self._registered and status.desired.state is not Desired.ABSENT:
                 self._registered.add(backend.url)
                 if not self._adopted:
-                    cause = Cause(Reason.READY, f"{status.desired.reason}; receives {backend.role.value} requests")
+                    cause = Cause(
+                        Reason.READY,
+                        Message(
+                            "{}; receives {} requests",
+                            "{}；开始接收{}请求",
+                            status.desired.reason,
+                            _REQUEST_KINDS[backend.role],
+                        ),
+                    )
                     changes.append(((backend.group, EventType.BACKEND_ADDED), (backend, cause)))
             elif backend.url in self._registered and not status.serving:
                 self._registered.remove(backend.url)
-                message = self._removal_reasons.get(backend.url, "requested by its own node or an operator")
+                message = self._removal_reasons.get(
+                    backend.url, Message("requested by its own node or an operator", "应其所在节点或运维人员的请求")
+                )
                 changes.append(((backend.group, EventType.BACKEND_REMOVED), (backend, Cause(Reason.GROUP, message))))
         for (group, kind), found in group_pairs(changes).items():
             if len(found) > MAX_RANK_EVENTS:
@@ -365,14 +387,21 @@ class RouterReconciler:
                 retry = replace(retry, is_refused=True)
                 if attempts >= BUSY_ATTEMPTS:
                     self._restart_behind_relay(backend.rank)
-            return f"cannot {change.operation.value} {backend.rank}: {e}"
+            return Message("cannot {0} {1}: {2}", "无法对 {1} 执行 {0}：{2}", change.operation.value, backend.rank, e)
         finally:
             self._retries[backend.url, change.operation] = retry
         return ""
 
     def _restart_behind_relay(self, rank: str) -> None:
         if may_restart_unnoticed(self._node_state.create_snapshot(time.monotonic())):
-            cause = Cause(Reason.NOT_ROUTED, f"it is too busy to add {rank} again; the relay holds the requests")
+            cause = Cause(
+                Reason.NOT_ROUTED,
+                Message(
+                    "it is too busy to add {} again; the relay holds the requests",
+                    "路由繁忙，无法重新加入 {}；请求由中继暂存",
+                    rank,
+                ),
+            )
             self._node_state.request_restart(ROUTER, cause)
             self._node_state.wake.set()
 

@@ -16,6 +16,7 @@ from yrnode.model.escalation import EscalationReport
 from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView
 from yrnode.model.layout import ROUTER
+from yrnode.model.message import Message
 from yrnode.model.routing import Backend
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
@@ -134,7 +135,11 @@ class Routing:
         counted = [e for e in errors if not isinstance(e, RouterUnreachable)] or errors
         error = next((str(e) for e in counted if e is not None), "")
         event = EventType.DEREGISTRATION_FAILED if error else EventType.RANK_DEREGISTERED
-        message = f"{error}; stopping it anyway" if error else f"took {time.monotonic() - started_at:.2f} s"
+        message = (
+            Message("{}; stopping it anyway", "{}；仍将停止它", error)
+            if error
+            else Message("took {:.2f} s", "耗时 {:.2f} 秒", time.monotonic() - started_at)
+        )
         cause = Cause(reason, message, backend.url)
         self._events.emit(rank.name, event, cause, instance=rank.instance, generation=rank.generation)
 

@@ -29,13 +29,15 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
+from yrnode.model.cause import Cause, Reason, Variant
 from yrnode.model.check_result import CheckResult
 from yrnode.model.facts import ComponentView
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.succession import Succession
+from yrnode.model.text import join_names
 from yrnode.node import background
 from yrnode.node.runner.cause_search import CauseSearch
 from yrnode.node.runner.kept_port import KeptPort
@@ -183,9 +185,14 @@ class ComponentRunner:
     def _fail_instance(self, step: str, error: BaseException) -> None:
         """Count an instance that cannot be watched as exited, so that it is stopped and replaced."""
         self._may_have_strays = True
-        background.report_error(f"{self.name} {step}", error, f"stopping {self.name}")
+        background.report_error(f"{self.name} {step}", error, Message("stopping {}", "正在停止 {}", self.name))
         if self.view.exit_cause is None:
-            cause = Cause(Reason.INTERNAL_ERROR, f"cannot run: its {step} failed with {error!r}", "", self.name)
+            cause = Cause(
+                Reason.INTERNAL_ERROR,
+                Message("cannot run: its {} failed with {!r}", "无法运行：步骤 {} 出错：{!r}", step, error),
+                "",
+                self.name,
+            )
             self._record_exit(cause, time.monotonic())
 
     async def _launch(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
@@ -325,8 +332,10 @@ class ComponentRunner:
         except LaunchError as e:
             failure = Cause(e.reason, str(e), "", self.name)
         except Exception as e:
-            background.report_error(f"{self.name} successor", e, "keeping the present instance")
-            failure = Cause(Reason.INTERNAL_ERROR, f"cannot start: {e!r}", "", self.name)
+            background.report_error(
+                f"{self.name} successor", e, Message("keeping the present instance", "保留现有实例")
+            )
+            failure = Cause(Reason.INTERNAL_ERROR, Message("cannot start: {!r}", "无法启动：{!r}", e), "", self.name)
         if successor.instance is None or successor.instance is not self.instance:
             with background.continue_after_error(f"{self.name} successor"):
                 await successor.discard()
@@ -353,7 +362,14 @@ class ComponentRunner:
         earlier.close()
         self.instance = instance
         self._record_launch(instance)
-        cause = Cause(Reason.READY, f"has taken over from instance {earlier.id}, which finishes its requests")
+        cause = Cause(
+            Reason.READY,
+            Message(
+                "has taken over from instance {}, which finishes its requests",
+                "已接替实例 {}，后者正在完成剩余请求",
+                earlier.id,
+            ),
+        )
         state.record_takeover(self.name, succession, cause, time.monotonic())
         self._supervise(instance)
         self.update_checks()
@@ -411,7 +427,9 @@ class ComponentRunner:
         try:
             return await (instance.kill(self.hooks.kill_delay_s) if must_kill else instance.stop(grace_s))
         except Exception as e:
-            background.report_error(f"{self.name} stop", e, "killing its processes directly")
+            background.report_error(
+                f"{self.name} stop", e, Message("killing its processes directly", "直接终止其进程")
+            )
         processes = await asyncio.to_thread(instance.list_processes)
         return await termination.end_processes(processes, instance.list_processes, grace_s)
 
@@ -423,8 +441,12 @@ class ComponentRunner:
         self._may_have_strays = False
 
     async def _wait_for_remaining(self, processes: list[ProcessInfo]) -> None:
-        problem = f"{SURVIVES_KILL}: {', '.join(map(str, processes))}"
-        self._node_state.set_cause(self.name, Cause(Reason.LEFTOVERS, problem, "", self.name))
+        problem = Message(
+            "did not exit after SIGKILL: {}", "在 SIGKILL 后仍未退出：{}", join_names(map(str, processes))
+        )
+        self._node_state.set_cause(
+            self.name, Cause(Reason.LEFTOVERS, problem, "", self.name, variant=Variant.SURVIVOR)
+        )
         self._node_state.wake.set()
         await asyncio.sleep(RETRY_DELAY_S)
 

@@ -15,6 +15,7 @@ from yrnode.explain.incidents.low_resources import mark_low
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok
 from yrnode.model.facts import MountOutage
+from yrnode.model.message import Message
 from yrnode.model.resources import ResourceUse
 from yrnode.model.write_errors import WriteError, find_write_error
 from yrnode.node import background
@@ -83,7 +84,7 @@ class DirectoryMonitor:
         for key, (path, _) in directories.items():
             if key not in self._watchers:
                 is_written = not key.startswith("groups.")
-                answers = partial(ok, f"{key} {path}: mount responds")
+                answers = partial(ok, Message("{} {}: mount responds", "{} {}：挂载点响应正常", key, path))
                 check = partial(self._check_space, key, path) if is_written else answers
                 self._watchers[key] = DirectoryWatcher(path, is_written, check)
         return {key: components for key, (_, components) in directories.items()}
@@ -119,8 +120,21 @@ class DirectoryMonitor:
                     self._node_state.record_mount_outage(outage)
                 if now - called_at >= REPORT_AFTER_S:
                     kind = Reason.MOUNT_UNRESPONSIVE
-                    problem = f"no answer from mount {outage.mount} for {now - called_at:.0f} s"
-                    result = fail(f"{key} {watcher.path}: {problem}; starts wait; check its server or disk")
+                    problem = Message(
+                        "no answer from mount {} for {:.0f} s",
+                        "挂载点 {} 已 {:.0f} 秒无响应",
+                        outage.mount,
+                        now - called_at,
+                    )
+                    result = fail(
+                        Message(
+                            "{} {}: {}; starts wait; check its server or disk",
+                            "{} {}：{}；启动将等待；请检查其服务器或磁盘",
+                            key,
+                            watcher.path,
+                            problem,
+                        )
+                    )
             elif outage is not None and outage.ended_at is None:
                 self._node_state.record_mount_outage(mounts.end_outage(outage, now))
             if result is not None and result is not self._recorded.get(key):

@@ -16,6 +16,7 @@ from yrnode.model.check_result import fail, ok
 from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.message import Message, join_messages
 from yrnode.model.npu import Npu, NpuSample
 from yrnode.model.snapshot import NodeProblem
 from yrnode.node.node_checks import record_node_check
@@ -166,18 +167,23 @@ class HostWatch:
     def _report_findings(self, faults: list[Finding], changes: list[Finding]) -> None:
         state = self.state
         if faults:
-            lines = "; ".join(finding.line for finding in _merge_by_name(faults))
+            lines = join_messages("; ", (finding.line for finding in _merge_by_name(faults)))
             record_node_check(state, self.events, HOST_CHECK, fail(lines), Reason.HOST_FAULT)
         elif is_host_faulty(state):
             # Only once, because each passed check ends the delay of a restart.
-            record_node_check(state, self.events, HOST_CHECK, ok("no fault of the host prevents a start"))
+            record_node_check(
+                state,
+                self.events,
+                HOST_CHECK,
+                ok(Message("no fault of the host prevents a start", "主机没有妨碍启动的故障")),
+            )
         found = {finding.name: _create_problem(finding) for finding in _merge_by_name(changes)}
         report_problems(state, self.events, "host", found)
 
 
 def _create_problem(change: Finding) -> NodeProblem:
     reason = Reason.REFUSED_SETTINGS if change.refused_target else Reason.HOST_CHANGED
-    cause = Cause(reason, f"{change.name}: {change.message}", change.advice)
+    cause = Cause(reason, Message("{}: {}", "{}：{}", change.name, change.message), change.advice)
     return NodeProblem(cause, time.monotonic(), is_expiring=change.is_expiring)
 
 
@@ -195,7 +201,7 @@ def _identify(finding: Finding) -> object:
 def _merge_by_name(findings: list[Finding]) -> list[Finding]:
     """Merge the findings of each name, with all their messages and the first advice."""
     groups = group_pairs((finding.name, finding) for finding in findings).values()
-    return [replace(same[0], message="; ".join(dict.fromkeys(f.message for f in same))) for same in groups]
+    return [replace(same[0], message=join_messages("; ", dict.fromkeys(f.message for f in same))) for same in groups]
 
 
 def _list_failing_revisions(state: NodeState) -> set[str]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.message import Message, join_messages
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.units import MB
 from yrnode.node.node_checks import record_node_check
@@ -41,7 +42,9 @@ def _check_logs(components: list[tuple[ComponentSpec, Instance | None]], growth:
     problems = [problem for component in components for problem in _maintain_logs(*component)]
     files = {spec.name: _list_files(spec) for spec, _ in components}
     growth.add_sample(time.monotonic(), files)
-    return fail("; ".join(problems)) if problems else ok("within their size limits")
+    return (
+        fail(join_messages("; ", problems)) if problems else ok(Message("within their size limits", "未超出大小限制"))
+    )
 
 
 def _maintain_logs(spec: ComponentSpec, instance: Instance | None) -> Iterable[str]:
@@ -56,11 +59,31 @@ def _maintain_logs(spec: ComponentSpec, instance: Instance | None) -> Iterable[s
     if instance is not None and instance.pid and instance.record.log_file:
         size = log_rotation.check_removed_output(instance.pid, instance.record.log_file)
         if size is not None:
-            problem = f"was removed while it is written: {size / MB:.1f} MB of output cannot be read"
-            problems.append(f"{spec.log_file} of {spec.name} {problem}; restart {spec.name}")
+            problem = Message(
+                "was removed while it is written: {:.1f} MB of output cannot be read",
+                "在写入期间被删除：{:.1f} MB 输出已无法读取",
+                size / MB,
+            )
+            problems.append(
+                Message(
+                    "{0} of {1} {2}; restart {3}",
+                    "{1} 的 {0} {2}；请重启 {3}",
+                    spec.log_file,
+                    spec.name,
+                    problem,
+                    spec.name,
+                )
+            )
     size = disk.get_disk_usage(list_own_log_dirs(spec))
     if size > MAX_OWN_LOG_BYTES:
-        problems.append(f"the logs that {spec.name} rotates itself have {size / MB:.0f} MB; check its settings")
+        problems.append(
+            Message(
+                "the logs that {} rotates itself have {:.0f} MB; check its settings",
+                "{} 自行轮转的日志已达 {:.0f} MB；请检查其设置",
+                spec.name,
+                size / MB,
+            )
+        )
     return filter(None, problems)
 
 
@@ -69,7 +92,7 @@ def _rotate_log(path: Path) -> str:
     try:
         rotation = log_rotation.rotate_log(path)
     except OSError as e:
-        return f"{path} cannot be rotated: {e.strerror}"
+        return Message("{} cannot be rotated: {}", "{} 无法轮转：{}", path, e.strerror)
     if rotation and rotation.lost_bytes:
         limit = 2 * log_rotation.MAX_BYTES // MB
         flood = f"the log grew by more than {limit} MB between two rotations; look there for a message that repeats"

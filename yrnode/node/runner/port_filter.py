@@ -26,6 +26,7 @@ from yrnode.model.facts import ComponentView
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Name
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.text import shorten_names
 from yrnode.node.problems import report_problems
@@ -118,7 +119,12 @@ class PortFilter:
         await asyncio.shield(self.follow_cluster(max_age_s=PERIOD_S))
         if self._failure is None or self._had_filter:
             return None
-        return Cause(Reason.PORT_FILTER, f"cannot start: {self._failure.message}", self._failure.detail, spec.name)
+        return Cause(
+            Reason.PORT_FILTER,
+            Message("cannot start: {}", "无法启动：{}", self._failure.message),
+            self._failure.detail,
+            spec.name,
+        )
 
     async def follow_cluster(self, max_age_s: float = VERIFY_PERIOD_S) -> None:
         """Load the rules if they have changed, and verify them if that was last done `max_age_s` ago."""
@@ -163,8 +169,16 @@ class PortFilter:
             is_present = self._read_dropped(nft, rules)
         if not is_present or rules != self._installed:
             if error := nft.load_rules(rules):
-                fault = "cannot be updated" if is_present and self._had_filter else "is missing"
-                self._failure = Cause(Reason.PORT_FILTER, f"the port filter {fault}: {error}", advise_on_error(nft))
+                fault = (
+                    Message("cannot be updated", "无法更新")
+                    if is_present and self._had_filter
+                    else Message("is missing", "缺失")
+                )
+                self._failure = Cause(
+                    Reason.PORT_FILTER,
+                    Message("the port filter {}: {}", "端口过滤规则{}：{}", fault, error),
+                    advise_on_error(nft),
+                )
                 self._installed = None
                 return
             if not is_present and (self._installed or were_there):
@@ -216,8 +230,15 @@ class PortFilter:
         cluster = self._library.current.cluster
         nft = Nft.find(cluster, self._library.renderer.caller_env)
         if error := nft.delete_rules(cluster.cluster, self._state.node_name):
-            advice = "roll out the revision, which takes the components out of the filter"
-            return Cause(Reason.PORT_FILTER, f"the port filter cannot be removed: {error}", advice)
+            advice = Message(
+                "roll out the revision, which takes the components out of the filter",
+                "请上线该修订版本，使组件脱离端口过滤",
+            )
+            return Cause(
+                Reason.PORT_FILTER,
+                Message("the port filter cannot be removed: {}", "无法删除端口过滤规则：{}", error),
+                advice,
+            )
         self._path.unlink(missing_ok=True)
         return None
 
@@ -238,12 +259,16 @@ class PortFilter:
         if self._failure:
             found["missing"] = self._failure
         elif time.monotonic() - self._removed_at < MEMORY_MINUTES * 60:
-            advice = (
-                "find what runs nft flush ruleset, such as nftables.service; connections made meanwhile stay open"
+            advice = Message(
+                "find what runs nft flush ruleset, such as nftables.service; connections made meanwhile stay open",
+                "请查找执行 nft flush ruleset 的程序，例如 nftables.service；其间建立的连接不会断开",
             )
             found["removed"] = Cause(
                 Reason.PORT_FILTER,
-                "the port filter was removed by another program, and yrnode has restored it",
+                Message(
+                    "the port filter was removed by another program, and yrnode has restored it",
+                    "端口过滤规则曾被其他程序删除，yrnode 已将其恢复",
+                ),
                 advice,
             )
         if self._dropped:
@@ -255,10 +280,18 @@ def describe_dropped(connections: Sequence[tuple[str, int]]) -> Cause:
     """Describe dropped connections, which are given by their source and port."""
     by_source = group_pairs((address, str(port)) for address, port in sorted(connections))
     # With this prefix, the API redacts the address for readers on other hosts.
-    sources = [f"client {address}" for address in by_source]
+    sources = [Message("client {}", "客户端 {}", address) for address in by_source]
     ports = list(dict.fromkeys(port for own in by_source.values() for port in own))
-    message = f"the port filter has dropped connections from {shorten_names(sources)}"
-    return Cause(Reason.DROPPED_CONNECTIONS, message, f"to the inner ports {shorten_names(ports)}")
+    message = Message(
+        "the port filter has dropped connections from {}",
+        "端口过滤规则丢弃了以下来源的连接：{}",
+        shorten_names(sources),
+    )
+    return Cause(
+        Reason.DROPPED_CONNECTIONS,
+        message,
+        Message("to the inner ports {}", "目标为内部端口 {}", shorten_names(ports)),
+    )
 
 
 def _parse_subnets(hosts: Iterable[str]) -> Iterable[Subnet]:
@@ -290,6 +323,15 @@ def _find_unfiltered_listener(view: ComponentView) -> Cause | None:
                 continue
             for each in process.net_connections("tcp"):
                 if each.status == psutil.CONN_LISTEN and not ipaddress.ip_address(each.laddr[0]).is_loopback:
-                    detail = f"pid {process.pid} has another group ID; remove sudo or su from its wrapper"
-                    return Cause(Reason.PORT_FILTER, "has inner ports that the filter misses", detail, view.name)
+                    detail = Message(
+                        "pid {} has another group ID; remove sudo or su from its wrapper",
+                        "pid {} 的组 ID 不同；请从其包装脚本中去掉 sudo 或 su",
+                        process.pid,
+                    )
+                    return Cause(
+                        Reason.PORT_FILTER,
+                        Message("has inner ports that the filter misses", "有内部端口未被过滤规则覆盖"),
+                        detail,
+                        view.name,
+                    )
     return None

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus, fail, unknown
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.process.instance import Instance
@@ -117,15 +118,22 @@ class Prober:
         except asyncio.TimeoutError:
             late_s = time.monotonic() - started_at - spec.timeout_s
             if late_s > STALL_THRESHOLD_S:
-                result = unknown(f"yrnode itself was stalled for {late_s:.1f} s", no_verdict=1)
+                result = unknown(
+                    Message("yrnode itself was stalled for {:.1f} s", "yrnode 自身停顿了 {:.1f} 秒", late_s),
+                    no_verdict=1,
+                )
             elif spec.host_only:
-                detail = f"reading this host's processes or files took more than {spec.timeout_s:g} s"
+                detail = Message(
+                    "reading this host's processes or files took more than {:g} s",
+                    "读取本机的进程或文件超过 {:g} 秒",
+                    spec.timeout_s,
+                )
                 result = unknown(detail, no_verdict=1)
             else:
-                result = fail(f"no response within {spec.timeout_s:g} s", timed_out=1)
+                result = fail(Message("no response within {:g} s", "{:g} 秒内无响应", spec.timeout_s), timed_out=1)
         except Exception as e:
             # An error of the check says nothing about the component.
-            result = unknown(f"the check itself failed: {e!r}", no_verdict=1)
+            result = unknown(Message("the check itself failed: {!r}", "检查本身出错：{!r}", e), no_verdict=1)
         return replace(result, duration_s=time.monotonic() - started_at)
 
     async def close(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import list_marked_names
 from yrnode.node import background
@@ -74,7 +75,12 @@ async def _wait_while_blocked(name: str, state: NodeState, condition: StartCondi
         try:
             blocker = await condition.find_blocker()
         except Exception as e:
-            blocker = Cause(Reason.INTERNAL_ERROR, f"cannot start: {e!r}; retrying", "", name)
+            blocker = Cause(
+                Reason.INTERNAL_ERROR,
+                Message("cannot start: {!r}; retrying", "无法启动：{!r}；正在重试", e),
+                "",
+                name,
+            )
             background.report_error(f"{name} clean-up", e, "retrying")
         is_permanent = blocker is not None and blocker.reason is Reason.CONFIGURATION
         if state.components[name].state is ComponentState.CLEANING:
@@ -88,4 +94,8 @@ async def _wait_while_blocked(name: str, state: NodeState, condition: StartCondi
 
 async def _find_disk_problem(spec: ComponentSpec, owner: InstanceOwner) -> Cause | None:
     problem = await asyncio.to_thread(disk.find_unwritable, (owner.run_dir, spec.log_file.parent, spec.working_dir))
-    return Cause(Reason.DISK_FULL, f"cannot start: {problem}", "", spec.name) if problem else None
+    return (
+        Cause(Reason.DISK_FULL, Message("cannot start: {}", "无法启动：{}", problem), "", spec.name)
+        if problem
+        else None
+    )

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.adoption import adopt_instance
 from yrnode.process.exit import OnExit, ProcessExit
@@ -79,7 +80,11 @@ class Successor:
         deadline = get_running_time() + self.spec.start_timeout_s
         while self._exit is None and not is_done():
             if get_running_time() >= deadline:
-                message = f"did not get its keys and ranks within {self.spec.start_timeout_s:g} s"
+                message = Message(
+                    "did not get its keys and ranks within {:g} s",
+                    "未在 {:g} 秒内获得密钥和 rank 列表",
+                    self.spec.start_timeout_s,
+                )
                 return Cause(Reason.START_TIMEOUT, message, "", self.spec.name)
             await asyncio.sleep(POLL_PERIOD_S)
         if self._exit is None:

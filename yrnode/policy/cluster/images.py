@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts
+from yrnode.model.message import Message
 from yrnode.model.revision import ImageStage, RevisionReport
 from yrnode.policy.cluster import fences
 
@@ -19,7 +20,7 @@ def find_missed_image(facts: Facts) -> Cause | None:
     problem = revisions.describe_wrong_image(revisions.own_image)
     if not problem or not fences.is_returning(facts):
         return None
-    return Cause(Reason.WRONG_IMAGE, f"does not start: its node {problem}")
+    return Cause(Reason.WRONG_IMAGE, Message("does not start: its node {}", "无法启动：其节点{}", problem))
 
 
 def holds_start(group: str, facts: Facts) -> bool:
@@ -34,7 +35,16 @@ def find_mixed_images(group: str, facts: Facts) -> Cause | None:
     own = facts.revisions
     other = facts.cluster.nodes[node].health.revisions
     here, there = (own.own_image_id, other.image_id) if own.own_image == other.image else (own.own_image, other.image)
-    return Cause(Reason.WRONG_IMAGE, f"does not start on mixed images: its node has {here}, and {node} has {there}")
+    return Cause(
+        Reason.WRONG_IMAGE,
+        Message(
+            "does not start on mixed images: its node has {}, and {} has {}",
+            "镜像不一致，无法启动：其节点为 {}，而 {} 为 {}",
+            here,
+            node,
+            there,
+        ),
+    )
 
 
 def _list_differing_nodes(group: str, facts: Facts) -> Iterator[str]:

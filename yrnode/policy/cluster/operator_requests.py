@@ -17,7 +17,9 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupRecord
 from yrnode.model.lifecycle import WITH_PROCESS
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutRequest
+from yrnode.model.terms import name_operation
 from yrnode.policy.cluster import protocol, writes
 
 ALL_TARGETS = "all"
@@ -48,7 +50,13 @@ def decide_request_actions(facts: Facts) -> list[Action]:
     node = facts.node_name
     is_fenced = node in facts.cluster.fences and node not in facts.pending_writes
     if is_fenced and facts.records_restored and not _may_run_earlier_generation(facts):
-        cause = Cause(Reason.RECOVERED, "the node runs again, without processes of a previous generation")
+        cause = Cause(
+            Reason.RECOVERED,
+            Message(
+                "the node runs again, without processes of a previous generation",
+                "节点已重新运行，且没有上一代的残留进程",
+            ),
+        )
         actions.append(writes.remove_fence(cause, facts))
     return actions
 
@@ -80,7 +88,9 @@ def _end_expired_stop(facts: Facts) -> AcceptRequest | None:
         should_run=True,
         drain_s=0.0,
         requested_by=node,
-        reason="started again, because the lease of yrnode deploy expired",
+        reason=Message(
+            "started again, because the lease of yrnode deploy expired", "yrnode deploy 的租约已过期，已重新启动"
+        ),
         requested_at=facts.to_node_time(facts.now).wall,
         command=None,
     )
@@ -220,4 +230,8 @@ def find_stop_cause(group: str, node: str, requests: Mapping[str, OperatorReques
 def _create_cause(request: OperatorRequest) -> Cause:
     operation = "drain" if request.drain_s else "start" if request.should_run else "stop"
     operation = "pause" if request.paused else operation
-    return Cause(Reason.OPERATOR, request.reason or f"{operation} requested on {request.requested_by}")
+    return Cause(
+        Reason.OPERATOR,
+        request.reason
+        or Message("{0} requested on {1}", "在 {1} 上请求{0}", name_operation(operation), request.requested_by),
+    )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Connection, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupRecord
+from yrnode.model.message import Message
 from yrnode.model.replacement import Replacement, Replacements
 
 
@@ -51,7 +52,7 @@ def choose_usable_replacements(facts: Facts) -> Replacements:
 def find_stop_cause(facts: Facts) -> Cause | None:
     """Return why all components of this node stop, if they do."""
     step = find_own_replacement(facts)
-    return Cause(Reason.OPERATOR, f"{step.new} replaces {step.old}") if step else None
+    return Cause(Reason.OPERATOR, Message("{} replaces {}", "{} 接替 {}", step.new, step.old)) if step else None
 
 
 def list_replaced_nodes(record: GroupRecord, facts: Facts) -> dict[str, str]:
@@ -71,8 +72,15 @@ def find_restart_cause(group: GroupView, facts: Facts) -> Cause | None:
         return None
     for old, new in list_replaced_nodes(record, facts).items():
         if old in facts.absent_nodes and facts.absent_nodes[old].connection is Connection.NO_ANSWER:
-            return Cause(Reason.NODE_LOST, "lost its power or its network", f"{new} has replaced it", node=old)
-        return Cause(Reason.NODE_LOST, f"was replaced by {new}", node=old)
+            return Cause(
+                Reason.NODE_LOST,
+                Message("lost its power or its network", "已断电或断网"),
+                Message("{} has replaced it", "已由 {} 接替", new),
+                node=old,
+            )
+        return Cause(Reason.NODE_LOST, Message("was replaced by {}", "已被 {} 替换", new), node=old)
     if record.nodes != group.nodes:
-        return Cause(Reason.ETCD_DATA_LOST, "etcd lost a replacement of its nodes")
+        return Cause(
+            Reason.ETCD_DATA_LOST, Message("etcd lost a replacement of its nodes", "etcd 丢失了一条节点替换记录")
+        )
     return None

@@ -19,6 +19,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
+from yrnode.model.message import Message
 from yrnode.policy.components import coordinators, etcd_ring
 
 
@@ -29,9 +30,17 @@ def find_failure(group: GroupView, facts: Facts) -> Cause | None:
     if not facts.etcd_available or not found or facts.write_rejection is not None:
         return None
     if expected and expected != found:
-        lost = "the records of the cached blocks" if group.record.coordinators else "the workers' ring"
-        message = f"etcd lost its data, and with it {lost}"
-        return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
+        lost = (
+            Message("the records of the cached blocks", "缓存块的记录")
+            if group.record.coordinators
+            else Message("the workers' ring", "各 worker 的哈希环")
+        )
+        message = Message("etcd lost its data, and with it {}", "etcd 丢失了数据，包括{}", lost)
+        return Cause(
+            Reason.ETCD_DATA_LOST,
+            message,
+            Message("data ID {} instead of {}", "数据 ID 为 {}，而非 {}", found, expected),
+        )
     if cause := coordinators.find_restart_cause(group, facts):
         return cause
     return None if group.record.coordinators else etcd_ring.find_missing_worker(group, facts)

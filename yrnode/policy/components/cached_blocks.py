@@ -16,6 +16,7 @@ from yrnode.model.derived import derive_once
 from yrnode.model.facts import Facts
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import find_cache
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
 from yrnode.policy.ranks.cache_epochs import keep_collapse
@@ -79,8 +80,15 @@ def describe_start_blocker(name: str, revision: str, facts: Facts) -> str:
     if collision is None or not collision.kind.cache_generation:
         return ""
     if writer := collision.writer:
-        return f"a rollout or stop of {writer}, whose cached blocks have the same keys but different content"
-    return "an empty cache: it now has different blocks with the same keys (run: yrnode restart cache)"
+        return Message(
+            "a rollout or stop of {}, whose cached blocks have the same keys but different content",
+            "{} 上线或停止（其缓存块的键相同而内容不同）",
+            writer,
+        )
+    return Message(
+        "an empty cache: it now has different blocks with the same keys (run: yrnode restart cache)",
+        "清空缓存：相同的键现在对应不同的块（请执行：yrnode restart cache）",
+    )
 
 
 def list_block_rollbacks(facts: Facts) -> dict[str, str]:

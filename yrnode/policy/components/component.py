@@ -13,7 +13,9 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
+from yrnode.model.message import Message, add_remark
 from yrnode.model.revision import name_revision
+from yrnode.model.terms import name_state
 from yrnode.policy.cluster import fences, images, operator_requests, replacements
 from yrnode.policy.components import (
     cache,
@@ -56,7 +58,7 @@ def decide_action(component: ComponentView, facts: Facts) -> ComponentAction | N
         return successors.decide_start(component, facts) or _decide_by_health(component, facts)
     if _must_stop_for_revision(component, facts):
         revision = name_revision(facts.revisions.assigned.get(component.spec.rollout_target, ""))
-        cause = Cause(Reason.OPERATOR, f"restarts with {revision}")
+        cause = Cause(Reason.OPERATOR, Message("restarts with {}", "以{} 重启", revision))
         # A relay that stops needs its router for its last requests.
         waits = component.tier is Tier.ROUTER and state in RUNNING and not may_stop(component, facts)
         return None if waits else ComponentAction(ComponentOperation.STOP, component.name, cause)
@@ -120,8 +122,12 @@ def get_member_cause(component: ComponentView, group: GroupView, facts: Facts) -
     is_here = cause.component == component.name and cause.node in ("", facts.node_name)
     if (is_here and group.kind is GroupKind.SERVING) or cause.reason is Reason.COUPLED:
         return cause
-    incident = f" ({group.record.incident.name})" if group.record.incident else ""
-    return Cause(Reason.GROUP, f"group restart{incident}") if cause.culprit or cause.is_failure else cause
+    incident = Message(" ({})", "（{}）", group.record.incident.name) if group.record.incident else ""
+    return (
+        Cause(Reason.GROUP, Message("group restart{}", "整组重启{}", incident))
+        if cause.culprit or cause.is_failure
+        else cause
+    )
 
 
 def is_dependency(lower: ComponentView, component: ComponentView) -> bool:
@@ -140,7 +146,7 @@ def find_unready_dependencies(component: ComponentView, facts: Facts) -> list[st
     skips_etcd = _starts_during_etcd_outage(component, facts)
     needs_etcd = component.spec.needs_etcd and not skips_etcd
     unready = [
-        f"{other.name} ({other.state.value})"
+        add_remark(other.name, name_state(other.state))
         for other in facts.list_lower_components(component.tier)
         if (not _is_usable(other) or other.restart_request is not None)
         and is_dependency(other, component)
@@ -151,17 +157,17 @@ def find_unready_dependencies(component: ComponentView, facts: Facts) -> list[st
     ]
     unready += services.describe_unready_services(component.spec.group, facts)
     if not facts.may_use_address:
-        unready.append("the check of this node's address")
+        unready.append(Message("the check of this node's address", "本节点的地址检查"))
     elif needs_etcd and not facts.etcd_available:
-        unready.append("etcd (unavailable)")
+        unready.append(Message("etcd (unavailable)", "etcd（不可用）"))
     elif component.spec.keeps_state_in_etcd and facts.write_rejection is not None:
-        unready.append("etcd (rejects writes)")
+        unready.append(Message("etcd (rejects writes)", "etcd（拒绝写入）"))
     elif needs_etcd and not facts.holds_name:
-        unready.append("the registration of this node's name")
+        unready.append(Message("the registration of this node's name", "本节点名称的注册"))
     elif component.spec.group and images.holds_start(component.spec.group, facts):
-        unready.append("another image")
+        unready.append(Message("another image", "更换镜像"))
     elif component.spec.group and fences.is_returning(facts):
-        unready.append("the end of this node's fence")
+        unready.append(Message("the end of this node's fence", "解除本节点的隔离"))
     elif blocker := find_revision_blocker(component, facts):
         unready.append(blocker)
     return unready + [str(outage) for outage in mounts.list_outages(component, facts)]
@@ -246,8 +252,12 @@ def _find_failed_check(component: ComponentView) -> Cause | None:
 def _explain_failed_check(component: ComponentView, check: str) -> Cause:
     detail = component.checks[check].last_result.detail
     if check == PROCESSES_CHECK:
-        return classify_rank_error(Cause(Reason.EXITED, "lost a process of its engine", detail, component.name))
-    return Cause(Reason.CHECK_FAILED, f"failed check {check}", detail, component.name)
+        return classify_rank_error(
+            Cause(
+                Reason.EXITED, Message("lost a process of its engine", "丢失了一个引擎进程"), detail, component.name
+            )
+        )
+    return Cause(Reason.CHECK_FAILED, Message("failed check {}", "未通过 {} 检查", check), detail, component.name)
 
 
 def _is_start_complete(component: ComponentView) -> bool:
@@ -327,13 +337,13 @@ def _update_health(component: ComponentView, facts: Facts) -> ComponentAction | 
         if not _is_start_complete(component):
             return None
         checks = ", ".join(check.name for check in component.spec.gates)
-        cause = Cause(Reason.READY, f"passed checks {checks}")
+        cause = Cause(Reason.READY, Message("passed checks {}", "已通过检查 {}", checks))
         return ComponentAction(ComponentOperation.MARK_READY, component.name, cause)
     problem = find_health_problem(component, facts)
     if problem is not None and component.state is ComponentState.READY:
         return ComponentAction(ComponentOperation.MARK_UNHEALTHY, component.name, problem)
     if problem is None and component.state is ComponentState.UNHEALTHY:
-        cause = Cause(Reason.RECOVERED, "all checks pass")
+        cause = Cause(Reason.RECOVERED, Message("all checks pass", "所有检查均已通过"))
         return ComponentAction(ComponentOperation.MARK_RECOVERED, component.name, cause)
     return None
 
@@ -349,7 +359,11 @@ def _decide_when_stopped(component: ComponentView, facts: Facts) -> ComponentAct
         return None
     group = _get_group(component, facts)
     if group is None:
-        cause = component.restart_request or component.stop_cause or Cause(Reason.START, "first start")
+        cause = (
+            component.restart_request
+            or component.stop_cause
+            or Cause(Reason.START, Message("first start", "首次启动"))
+        )
         return ComponentAction(ComponentOperation.CLEAN, component.name, cause)
     if group.record.state is GroupState.FAILED:
         return _fail_with_group(component, group, facts)
@@ -375,7 +389,7 @@ def _decide_when_clean(component: ComponentView, facts: Facts) -> ComponentActio
     # A dependency may have failed during the cleanup.
     if not component.cleanup_done or not is_allowed or find_unready_dependencies(component, facts):
         return None
-    cause = component.cause or Cause(Reason.START, "first start")
+    cause = component.cause or Cause(Reason.START, Message("first start", "首次启动"))
     cause = cause if own_group is None else _get_start_cause(component, own_group, facts)
     return ComponentAction(ComponentOperation.START, component.name, cause)
 
@@ -411,11 +425,11 @@ def _decide_after_stop(component: ComponentView, facts: Facts) -> ComponentActio
 def find_exemption(component: ComponentView, facts: Facts) -> str:
     """Return why a failure of the component does not count now, or an empty string."""
     if component.fault_injected:
-        return "it was a drill"
+        return Message("it was a drill", "这是故障演练")
     if not component.spec.keeps_state_in_etcd:
         return ""
     if not facts.etcd_available:
-        return "etcd is unavailable"
+        return Message("etcd is unavailable", "etcd 不可用")
     failure = facts.etcd_failure
     return failure.cause.describe() if failure and facts.now - failure.at < ETCD_AFTERMATH_S else ""
 
@@ -443,18 +457,24 @@ def _get_stop_cause(component: ComponentView, facts: Facts) -> Cause:
     if etcd_nodes.has_left(component, facts):
         return etcd_nodes.LEFT_CAUSE
     if coordinators.is_unused(component, facts):
-        return Cause(Reason.OPERATOR, "the cache has started with other coordinators")
+        return Cause(
+            Reason.OPERATOR,
+            Message("the cache has started with other coordinators", "缓存已使用其他 Coordinator 启动"),
+        )
     if _has_left_cache(component, facts):
-        return Cause(Reason.OPERATOR, "leaves the ring: this node has no role any more")
+        return Cause(
+            Reason.OPERATOR,
+            Message("leaves the ring: this node has no role any more", "离开哈希环：本节点已没有任何角色"),
+        )
     group = _get_group(component, facts)
     requested = component.stop_request if group is None else get_loss(component, facts) or group.stop_cause
     requested = requested or routers.find_stop_with_node(component, facts)
-    return requested or Cause(Reason.OPERATOR, "stopped by an operator")
+    return requested or Cause(Reason.OPERATOR, Message("stopped by an operator", "已被手动停止"))
 
 
 def _get_start_cause(component: ComponentView, group: GroupView, facts: Facts) -> Cause:
     if group.record.cause.reason is Reason.SHUTDOWN:
-        return Cause(Reason.START, "start after a shutdown")
+        return Cause(Reason.START, Message("start after a shutdown", "停机后启动"))
     return get_member_cause(component, group, facts)
 
 

@@ -14,7 +14,9 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import CACHE_GROUP, COORDINATOR, choose_coordinators
 from yrnode.model.lifecycle import PAST_STARTUP, Tier
+from yrnode.model.message import Message
 from yrnode.model.revision import ConfigChange
+from yrnode.model.text import join_names
 from yrnode.policy.components import etcd_nodes
 from yrnode.policy.components.etcd_member import get_quorum_size
 
@@ -73,9 +75,18 @@ def find_other_release(worker: ComponentView, facts: Facts) -> Cause | None:
         return None
     if worker.spec.uses_coordinator == bool(record.coordinators):
         return None
-    own = worker.spec.release or "of an unknown release"
-    others = "0.10 or later" if record.coordinators else "a release before 0.10"
-    message = f"cannot start: this node has datasystem {own}, but the cache runs {others}"
+    own = worker.spec.release or Message("of an unknown release", "未知版本")
+    others = (
+        Message("0.10 or later", "0.10 或更高版本")
+        if record.coordinators
+        else Message("a release before 0.10", "低于 0.10 的版本")
+    )
+    message = Message(
+        "cannot start: this node has datasystem {}, but the cache runs {}",
+        "无法启动：本节点的数据系统为 {}，而缓存运行的是 {}",
+        own,
+        others,
+    )
     return Cause(Reason.WRONG_DATASYSTEM, message, "", worker.name)
 
 
@@ -84,12 +95,22 @@ def find_restart_cause(cache: GroupView, facts: Facts) -> Cause | None:
     chosen = cache.record.coordinators
     gone = [node for node in chosen if _is_gone(node, cache, facts)]
     if gone and len(chosen) - len(gone) < get_quorum_size(len(chosen)):
-        return Cause(Reason.RING_LOST, f"the coordinator on {', '.join(gone)} cannot return at its address")
+        return Cause(
+            Reason.RING_LOST,
+            Message(
+                "the coordinator on {} cannot return at its address",
+                "{} 上的 Coordinator 无法在原地址恢复",
+                join_names(gone),
+            ),
+        )
     if not any(find_other_release(worker, facts) for worker in facts.list_members(cache)):
         return None
     needs = _list_needs(cache, facts)
     if set(cache.nodes) - facts.cluster.fences.keys() <= needs.keys() and bool(chosen) not in needs.values():
-        return Cause(Reason.RING_LOST, "all nodes have another release of the datasystem now")
+        return Cause(
+            Reason.RING_LOST,
+            Message("all nodes have another release of the datasystem now", "所有节点均已换用其他版本的数据系统"),
+        )
     return None
 
 

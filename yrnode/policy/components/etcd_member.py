@@ -24,14 +24,16 @@ from yrnode.model.etcd_member import (
 from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING
+from yrnode.model.message import Message, join_messages
+from yrnode.model.text import join_names
 
 QUORUM_CHECK: CheckName = "quorum"
 UNREACHABLE_TIMEOUT_S = 10.0
 """A node that has been unreachable for less may still report that a cluster exists."""
 INTERRUPTED_FIRST_START = Cause(
     Reason.ETCD_MEMBERSHIP,
-    "was interrupted during its first start; no data is lost",
-    "the write-ahead log has no entries",
+    Message("was interrupted during its first start; no data is lost", "首次启动被中断；没有数据丢失"),
+    Message("the write-ahead log has no entries", "预写日志中没有记录"),
     ETCD_COMPONENT,
 )
 
@@ -47,8 +49,12 @@ def decide_step(view: EtcdMemberView) -> EtcdMemberStep:
         case EtcdDataState.COMPLETE:
             return _start_with_data(view, cluster)
         case EtcdDataState.INCOMPLETE:
-            message = "has data without a write-ahead log, which it would ignore"
-            return create_step(EtcdMemberOperation.SET_DATA_ASIDE, message, "member/wal does not exist")
+            message = Message(
+                "has data without a write-ahead log, which it would ignore", "有数据但没有预写日志，这些数据将被忽略"
+            )
+            return create_step(
+                EtcdMemberOperation.SET_DATA_ASIDE, message, Message("member/wal does not exist", "member/wal 不存在")
+            )
         case EtcdDataState.UNUSED:
             return EtcdMemberStep(EtcdMemberOperation.SET_DATA_ASIDE, INTERRUPTED_FIRST_START)
         case EtcdDataState.NONE:
@@ -85,19 +91,23 @@ def find_membership_failure(component: ComponentView) -> Cause | None:
         return None
     if not history.last_result.measurements.get("foreign_members"):
         return None
-    message = "belongs to another cluster than the other nodes' members"
+    message = Message("belongs to another cluster than the other nodes' members", "与其他节点的成员不属于同一集群")
     return Cause(Reason.ETCD_MEMBERSHIP, message, history.last_result.detail, ETCD_COMPONENT)
 
 
 def _start_with_data(view: EtcdMemberView, cluster: ActiveEtcdCluster | None) -> EtcdMemberStep:
     if cluster is None:
         if view.removed_from_cluster:
-            message = f"needs a quorum of {_list_other_nodes(view)} to join again: it was removed from its cluster"
+            message = Message(
+                "needs a quorum of {} to join again: it was removed from its cluster",
+                "已被移出集群，需要 {} 达到法定人数才能重新加入",
+                _list_other_nodes(view),
+            )
             return create_step(EtcdMemberOperation.WAIT, message)
     elif mismatch := _find_data_mismatch(view, cluster):
-        message = f"has data that cannot be used: {mismatch}"
+        message = Message("has data that cannot be used: {}", "的数据无法使用：{}", mismatch)
         return create_step(EtcdMemberOperation.SET_DATA_ASIDE, message, describe_members(cluster))
-    return create_step(EtcdMemberOperation.START, "has data of its cluster")
+    return create_step(EtcdMemberOperation.START, Message("has data of its cluster", "已有本集群的数据"))
 
 
 def _find_data_mismatch(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> str:
@@ -108,61 +118,112 @@ def _find_data_mismatch(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> str
     cluster_id, member_id = view.data_identity if has_identity else (saved.cluster_id, saved.member_id)
     etcd_data_id = saved.etcd_data_id if saved.member_id == member_id else ""
     if cluster_id and cluster_id != cluster.cluster_id:
-        return f"they belong to cluster {cluster_id:x}, the running cluster is {cluster.cluster_id:x}"
+        return Message(
+            "they belong to cluster {:x}, the running cluster is {:x}",
+            "数据属于集群 {:x}，而运行中的集群是 {:x}",
+            cluster_id,
+            cluster.cluster_id,
+        )
     if etcd_data_id and etcd_data_id != cluster.etcd_data_id:
-        return f"they have the data ID {etcd_data_id}, the running cluster has {cluster.etcd_data_id}"
+        return Message(
+            "they have the data ID {}, the running cluster has {}",
+            "数据 ID 为 {}，而运行中的集群为 {}",
+            etcd_data_id,
+            cluster.etcd_data_id,
+        )
     if member_id and member_id not in {member.id for member in cluster.members}:
-        return f"their member {member_id:x} was removed from the cluster"
+        return Message("their member {:x} was removed from the cluster", "其成员 {:x} 已被移出集群", member_id)
     if view.removed_from_cluster and not (cluster_id and member_id and etcd_data_id):
-        return "their member does not belong to the cluster"
+        return Message("their member does not belong to the cluster", "其成员不属于该集群")
     return ""
 
 
 def _create_cluster_or_wait(view: EtcdMemberView) -> EtcdMemberStep:
     if view.active_cluster is not None:
-        message = f"cannot join etcd on {view.active_cluster.node}, which has no data of this yrnode cluster"
+        message = Message(
+            "cannot join etcd on {}, which has no data of this yrnode cluster",
+            "无法加入 {} 上的 etcd：其中没有本 yrnode 集群的数据",
+            view.active_cluster.node,
+        )
         return create_step(EtcdMemberOperation.WAIT, message, describe_members(view.active_cluster))
     established, new, unreachable = (
         [node for node, status in view.peer_port_statuses.items() if status is wanted]
         for wanted in (PeerPortStatus.ESTABLISHED, PeerPortStatus.NEW, PeerPortStatus.UNREACHABLE)
     )
     if view.saved_membership is not None or established:
-        message = f"needs a quorum of {_list_other_nodes(view)}: it has no data, but its cluster exists"
-        source = f"reported by {', '.join(established)}" if established else "this node was a member"
-        return create_step(EtcdMemberOperation.WAIT, message, "; ".join(filter(None, (source, view.advice))))
+        message = Message(
+            "needs a quorum of {}: it has no data, but its cluster exists",
+            "需要 {} 达到法定人数：本成员没有数据，但集群已存在",
+            _list_other_nodes(view),
+        )
+        source = (
+            Message("reported by {}", "由 {} 上报", join_names(established))
+            if established
+            else Message("this node was a member", "本节点曾是成员")
+        )
+        return create_step(EtcdMemberOperation.WAIT, message, join_messages("; ", (source, view.advice)))
     size = len(view.peer_urls)
     quorum = get_quorum_size(len(view.peer_urls))
-    found = f"{1 + len(new)} of {size} members found"
+    found = Message("{} of {} members found", "已找到 {} / {} 个成员", 1 + len(new), size)
     if 1 + len(new) < quorum:
-        message = f"needs {quorum} of {size} members for its first start; unreachable: {', '.join(unreachable)}"
+        message = Message(
+            "needs {} of {} members for its first start; unreachable: {}",
+            "首次启动需要 {} / {} 个成员；不可达：{}",
+            quorum,
+            size,
+            join_names(unreachable),
+        )
         return create_step(EtcdMemberOperation.WAIT, message, found)
     recent = [node for node in unreachable if view.unreachable_for_s.get(node, 0.0) < UNREACHABLE_TIMEOUT_S]
     if recent:
         nodes = ", ".join(recent)
-        message = f"needs up to {UNREACHABLE_TIMEOUT_S:g} s to reach {nodes}: a cluster may exist there"
-        return create_step(EtcdMemberOperation.WAIT, message, f"{found}, all new")
+        message = Message(
+            "needs up to {:g} s to reach {}: a cluster may exist there",
+            "最多等待 {:g} 秒以连接 {}：那里可能已有集群",
+            UNREACHABLE_TIMEOUT_S,
+            nodes,
+        )
+        return create_step(EtcdMemberOperation.WAIT, message, Message("{}, all new", "{}，均为新成员", found))
     members = ", ".join((view.node_name, *new))
-    return create_step(EtcdMemberOperation.CREATE_CLUSTER, "found no existing cluster", f"new members: {members}")
+    return create_step(
+        EtcdMemberOperation.CREATE_CLUSTER,
+        Message("found no existing cluster", "未发现已有集群"),
+        Message("new members: {}", "新成员：{}", members),
+    )
 
 
 def _join_cluster(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> EtcdMemberStep:
     members = describe_members(cluster)
     if not view.has_current_revision:
-        return create_step(EtcdMemberOperation.WAIT, "needs the current revision before it joins", members)
+        return create_step(
+            EtcdMemberOperation.WAIT,
+            Message("needs the current revision before it joins", "加入前需要获得当前修订版本"),
+            members,
+        )
     own = next((member for member in cluster.members if view.peer_url in member.peer_urls), None)
     if own is None:
         namesake = next((member for member in cluster.members if member.name == view.node_name), None)
         if namesake is None:
             return _add_member(view, cluster)
         urls = ", ".join(namesake.peer_urls)
-        message = f"is listed in its cluster at {urls} instead of {view.peer_url}"
-        advice = f"if that member no longer exists, run: yrnode etcdctl member remove {namesake.id:x}"
+        message = Message(
+            "is listed in its cluster at {} instead of {}", "在集群中登记的地址是 {}，而非 {}", urls, view.peer_url
+        )
+        advice = Message(
+            "if that member no longer exists, run: yrnode etcdctl member remove {:x}",
+            "若该成员已不存在，请执行：yrnode etcdctl member remove {:x}",
+            namesake.id,
+        )
         return create_step(EtcdMemberOperation.WAIT, message, advice)
     may_have_voted = view.saved_membership is not None and not own.is_learner
     if own.id == view.added_member_id or not (own.started or may_have_voted):
-        step = create_step(EtcdMemberOperation.JOIN_CLUSTER, "has an unused entry in the member list", members)
+        step = create_step(
+            EtcdMemberOperation.JOIN_CLUSTER,
+            Message("has an unused entry in the member list", "在成员列表中有未使用的条目"),
+            members,
+        )
         return replace(step, members=cluster.members)
-    message = f"has lost its data; a new member replaces {own.id:x}"
+    message = Message("has lost its data; a new member replaces {:x}", "数据已丢失；将由新成员取代 {:x}", own.id)
     return create_step(EtcdMemberOperation.REMOVE_MEMBER, message, members, own.id)
 
 
@@ -175,14 +236,22 @@ def _add_member(view: EtcdMemberView, cluster: ActiveEtcdCluster) -> EtcdMemberS
     nodes = {member: member.find_node(view.peer_urls) for member in cluster.members}
     for member, node in nodes.items():
         if not node and (member.is_learner or member.id not in view.responding_members):
-            message = f"the member {member.label}, which etcd.nodes no longer has"
+            message = Message(
+                "the member {}, which etcd.nodes no longer has", "成员 {} 已不在 etcd.nodes 中", member.label
+            )
             return create_step(EtcdMemberOperation.REMOVE_MEMBER, message, members, member.id)
     for member, node in nodes.items():
         if member.is_learner:
-            return create_step(EtcdMemberOperation.WAIT, f"joins after {node}", members)
+            return create_step(EtcdMemberOperation.WAIT, Message("joins after {}", "将在 {} 之后加入", node), members)
         if node and len(nodes) == 1 and view.peer_urls[node] not in member.peer_urls:
-            return create_step(EtcdMemberOperation.WAIT, f"joins when {node} has corrected its peer URL", members)
-    return create_step(EtcdMemberOperation.ADD_MEMBER, "was not in the member list", members)
+            return create_step(
+                EtcdMemberOperation.WAIT,
+                Message("joins when {} has corrected its peer URL", "将在 {} 更正 peer 地址后加入", node),
+                members,
+            )
+    return create_step(
+        EtcdMemberOperation.ADD_MEMBER, Message("was not in the member list", "此前不在成员列表中"), members
+    )
 
 
 def format_initial_cluster(view: EtcdMemberView, members: tuple[EtcdMemberEntry, ...]) -> str:
@@ -198,7 +267,7 @@ def _list_other_nodes(view: EtcdMemberView) -> str:
 
 def describe_members(cluster: ActiveEtcdCluster) -> str:
     members = (f"{m.name or '-'} {m.id:x}{'' if m.started else ' (not started)'}" for m in cluster.members)
-    return f"members according to {cluster.node}: {', '.join(members)}"
+    return Message("members according to {}: {}", "{} 上的成员列表：{}", cluster.node, join_names(members))
 
 
 def create_step(operation: EtcdMemberOperation, message: str, detail: str = "", member_id: int = 0) -> EtcdMemberStep:

@@ -20,10 +20,12 @@ from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberOperation, Etc
 from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
+from yrnode.model.message import Message
+from yrnode.model.text import join_names
 from yrnode.policy.cluster import replacements
 from yrnode.policy.components.etcd_member import create_step, describe_members, get_quorum_size
 
-LEFT_CAUSE = Cause(Reason.OPERATOR, "etcd.nodes no longer has this node")
+LEFT_CAUSE = Cause(Reason.OPERATOR, Message("etcd.nodes no longer has this node", "etcd.nodes 已不包含本节点"))
 STOP_ADVICE = "stop yrnode on all nodes, run yrnode apply --local FILE on each, and start them"
 
 
@@ -75,18 +77,31 @@ def decide_running_step(
     if own is None:
         return None
     if own.is_learner:
-        return create_step(EtcdMemberOperation.PROMOTE_MEMBER, "has copied the data", members, own.id)
+        return create_step(
+            EtcdMemberOperation.PROMOTE_MEMBER, Message("has copied the data", "已同步完数据"), members, own.id
+        )
     if peer_urls[node] not in own.peer_urls and len(cluster.members) == 1:
         # A single member keeps its data when its address, its port or TLS changes.
-        message = f"was listed at {', '.join(own.peer_urls)}, which new members cannot reach"
+        message = Message(
+            "was listed at {}, which new members cannot reach",
+            "原登记地址为 {}，新成员无法访问",
+            join_names(own.peer_urls),
+        )
         return create_step(EtcdMemberOperation.UPDATE_MEMBER, message, members, own.id)
     former = next((member for member in cluster.members if not member.find_node(peer_urls)), None)
     if former is None:
         return None
     voters = {member.find_node(peer_urls) for member in cluster.members if not member.is_learner}
     if not has_current_revision or not voters >= peer_urls.keys():
-        return create_step(EtcdMemberOperation.WAIT, f"keeps {former.label} until all of etcd.nodes have joined")
-    message = f"the member {former.label}, which etcd.nodes no longer has"
+        return create_step(
+            EtcdMemberOperation.WAIT,
+            Message(
+                "keeps {} until all of etcd.nodes have joined",
+                "保留 {}，直到 etcd.nodes 中的节点全部加入",
+                former.label,
+            ),
+        )
+    message = Message("the member {}, which etcd.nodes no longer has", "成员 {} 已不在 etcd.nodes 中", former.label)
     return create_step(EtcdMemberOperation.REMOVE_MEMBER, message, members, former.id)
 
 

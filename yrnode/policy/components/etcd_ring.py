@@ -12,6 +12,7 @@ from yrnode.model.facts import ComponentView, Connection, Facts, GroupView
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import CACHE_GROUP, find_cache
 from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.message import Message
 from yrnode.model.revision import ConfigChange
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components import mounts
@@ -28,7 +29,9 @@ def find_missing_worker(group: GroupView, facts: Facts) -> Cause | None:
         is_working = worker.state in PAST_STARTUP and mounts.find_blocking_mount(worker, facts) is None
         if is_working and worker.has_failed(RING_CHECK):
             detail = worker.get_result(RING_CHECK).detail
-            return Cause(Reason.RING_LOST, "is missing in the workers' ring", detail, name)
+            return Cause(
+                Reason.RING_LOST, Message("is missing in the workers' ring", "不在 worker 的哈希环中"), detail, name
+            )
     return None
 
 

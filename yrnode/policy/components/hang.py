@@ -9,6 +9,7 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
 from yrnode.model.facts import ComponentView
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 
 
@@ -21,8 +22,10 @@ def find_hang(component: ComponentView) -> Cause | None:
         for second in component.spec.checks:
             result = component.checks[second.name].last_result
             if second.name in first.confirmed_by and _confirms_hang(second, component.checks[second.name]):
-                message = f"hangs: checks {first.name} and {second.name} fail together"
-                detail = f"{component.checks[first.name].last_result.detail}; {result.detail}"
+                message = Message(
+                    "hangs: checks {} and {} fail together", "挂起：{} 和 {} 检查同时失败", first.name, second.name
+                )
+                detail = Message("{}; {}", "{}；{}", component.checks[first.name].last_result.detail, result.detail)
                 return Cause(Reason.HUNG, message, detail, component.name)
     return None
 

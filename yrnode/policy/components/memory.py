@@ -14,6 +14,7 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
+from yrnode.model.message import Message
 from yrnode.model.units import MB
 from yrnode.policy.components import component
 
@@ -37,15 +38,36 @@ def find_shortage(worker: ComponentView) -> Cause | None:
     if not missing or required is None or memory is None:
         return None
     if memory.total_bytes < required.size_bytes:
-        advice = "reserve more huge pages (vm.nr_hugepages) or lower" if required.huge_pages else "lower"
-        message = f"needs more memory than this node has; {advice} datasystem.shared_memory"
-        detail = f"{_to_mib(required.size_bytes)} of {_to_mib(memory.total_bytes)} MiB, {memory.source}"
+        advice = (
+            Message("reserve more huge pages (vm.nr_hugepages) or lower", "请预留更多大页（vm.nr_hugepages），或调低")
+            if required.huge_pages
+            else "lower"
+        )
+        message = Message(
+            "needs more memory than this node has; {} datasystem.shared_memory",
+            "所需内存超过本节点的容量；{} datasystem.shared_memory",
+            advice,
+        )
+        detail = Message(
+            "{} of {} MiB, {}",
+            "{} / {} MiB，{}",
+            _to_mib(required.size_bytes),
+            _to_mib(memory.total_bytes),
+            memory.source,
+        )
         return Cause(Reason.CONFIGURATION, message, detail, worker.name)
-    message = "cannot start: not enough free memory"
+    message = Message("cannot start: not enough free memory", "无法启动：可用内存不足")
     if memory.retained:
-        message = f"cannot start: {_list_holders(memory.retained)} still use memory of its previous instance"
+        message = Message(
+            "cannot start: {} still use memory of its previous instance",
+            "无法启动：{} 仍在使用上一个实例的内存",
+            _list_holders(memory.retained),
+        )
     if _get_size(worker, memory.retained) < missing:
-        message += "; stop other processes or lower datasystem.shared_memory"
+        message += Message(
+            "; stop other processes or lower datasystem.shared_memory",
+            "；请停止其他进程，或调低 datasystem.shared_memory",
+        )
     return Cause(Reason.INSUFFICIENT_MEMORY, message, _describe_memory(worker, memory.retained), worker.name)
 
 
@@ -62,7 +84,11 @@ def find_restart_cause(worker: ComponentView, group: GroupView, facts: Facts) ->
     retained = [memory for memory in worker.memory.retained if memory.holders <= ranks]
     if _get_size(worker, retained) < missing or not any(m.holders.intersection(group.members) for m in retained):
         return None
-    message = f"cannot start: {_list_holders(retained)} still use memory of its previous instance"
+    message = Message(
+        "cannot start: {} still use memory of its previous instance",
+        "无法启动：{} 仍在使用上一个实例的内存",
+        _list_holders(retained),
+    )
     return Cause(Reason.INSUFFICIENT_MEMORY, message, _describe_memory(worker, retained), worker.name)
 
 
@@ -82,8 +108,17 @@ def _get_size(worker: ComponentView, retained: Iterable[RetainedMemory]) -> int:
 
 def _describe_memory(worker: ComponentView, retained: Iterable[RetainedMemory]) -> str:
     free_bytes, source = (worker.memory.free_bytes, worker.memory.source) if worker.memory else (0, "")
-    in_use = f"{_to_mib(size)} MiB in use, " if (size := _get_size(worker, retained)) else ""
-    return f"{in_use}{_to_mib(free_bytes)} of {_to_mib(_get_required_bytes(worker))} MiB free, {source}"
+    in_use = (
+        Message("{} MiB in use, ", "已用 {} MiB，", _to_mib(size)) if (size := _get_size(worker, retained)) else ""
+    )
+    return Message(
+        "{}{} of {} MiB free, {}",
+        "{}可用 {} MiB，需要 {} MiB，{}",
+        in_use,
+        _to_mib(free_bytes),
+        _to_mib(_get_required_bytes(worker)),
+        source,
+    )
 
 
 def _list_holders(retained: Iterable[RetainedMemory]) -> str:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, Facts, MountOutage
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 
 MAX_RECOVERY_S = 30.0
 """After an outage, checks may fail for as long as it has lasted, but at most for this long."""
@@ -35,8 +36,13 @@ def find_blocking_mount(component: ComponentView, facts: Facts) -> Cause | None:
         is_recent = outage.ended_at is None or facts.now < outage.recovered_by
         is_overdue = outage.ended_at is None and facts.now - outage.since >= MAX_EXCUSED_S
         if is_recent and not is_overdue and component.name in outage.components:
-            detail = f"for up to {MAX_EXCUSED_S:.0f} s"
-            return Cause(Reason.MOUNT_UNRESPONSIVE, f"waits for {outage}; not restarted", detail, component.name)
+            detail = Message("for up to {:.0f} s", "最长 {:.0f} 秒", MAX_EXCUSED_S)
+            return Cause(
+                Reason.MOUNT_UNRESPONSIVE,
+                Message("waits for {}; not restarted", "正在等待 {}；不会重启", outage),
+                detail,
+                component.name,
+            )
     return None
 
 

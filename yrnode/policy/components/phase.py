@@ -11,6 +11,8 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
+from yrnode.model.message import Message, join_messages
+from yrnode.model.text import join_names
 from yrnode.policy.components import component, start_limit
 from yrnode.policy.ranks import collapses, wrong_answers
 from yrnode.policy.ranks.stuck_starts import is_stuck_here
@@ -88,7 +90,11 @@ def _determine_phase(group: GroupView, facts: Facts) -> tuple[Phase, str]:
         return Phase.STOPPING, ""
     if not members:
         is_leaving = not facts.revisions.is_outdated(group.name)
-        return (Phase.CLEAN, "") if is_leaving else (Phase.STOPPING, "its revision is not loaded")
+        return (
+            (Phase.CLEAN, "")
+            if is_leaving
+            else (Phase.STOPPING, Message("its revision is not loaded", "其修订版本尚未加载"))
+        )
     wanted = [member for member in members if component.should_run(member, facts)]
     if not wanted:
         return (Phase.STOPPING, "") if running else (Phase.STOPPED, _describe_stop_cause(members, group))
@@ -100,11 +106,19 @@ def _determine_phase(group: GroupView, facts: Facts) -> tuple[Phase, str]:
     if state is GroupState.RUNNING:
         return (Phase.READY if all(member.state in PAST_STARTUP for member in wanted) else Phase.STARTING), ""
     unready = {member.name: component.find_unready_dependencies(member, facts) for member in wanted}
-    details = [f"{name} needs {', '.join(dependencies)}" for name, dependencies in unready.items() if dependencies]
+    details = [
+        Message("{} needs {}", "{} 需要 {}", name, join_names(dependencies))
+        for name, dependencies in unready.items()
+        if dependencies
+    ]
     causes = {member.name: member.cause for member in wanted if member.cause and not member.is_clean}
-    details += [f"{name} {cause.message}" for name, cause in causes.items() if cause.reason in HOST_PROBLEMS]
+    details += [
+        Message("{} {}", "{} {}", name, cause.message)
+        for name, cause in causes.items()
+        if cause.reason in HOST_PROBLEMS
+    ]
     is_clean = all(member.is_clean for member in wanted)
-    return (Phase.CLEAN, "") if is_clean and not details else (Phase.STOPPING, "; ".join(details))
+    return (Phase.CLEAN, "") if is_clean and not details else (Phase.STOPPING, join_messages("; ", details))
 
 
 def get_ready_since(group: GroupView, cluster: ClusterState, now: float) -> float | None:
@@ -143,10 +157,10 @@ def describe_other_unready_nodes(
 ) -> str:
     """Return which other nodes are not known to be ready for the group's generation, or an empty string."""
     if group.record.recovery.is_active:
-        return "the group is recovering"
+        return Message("the group is recovering", "该组正在恢复")
     others = [node for node in group.remaining_nodes if node != node_name]
     if others and not cluster_synced:
-        return "the phases of the other nodes are not known"
+        return Message("the phases of the other nodes are not known", "其他节点的阶段未知")
     return describe_unready_nodes(others, cluster.phase_reports(group.name), group.record.generation)
 
 
@@ -154,7 +168,7 @@ def describe_unready_nodes(nodes: Iterable[str], reports: Mapping[str, PhaseRepo
     """Return which of the nodes have not reported that they are ready for the generation, or an empty string."""
     ready = {node for node, r in reports.items() if (r.generation, r.phase) == (generation, Phase.READY)}
     unready = [node for node in nodes if node not in ready]
-    return f"{', '.join(unready)} not known to be ready" if unready else ""
+    return Message("{} not known to be ready", "无法确认 {} 已就绪", join_names(unready)) if unready else ""
 
 
 def _describe_stop_cause(members: list[ComponentView], group: GroupView) -> str:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, REJECTIONS, Cause, Reason
 from yrnode.model.facts import Facts, FactView, GroupView
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 
 FIRST_DELAY_S = 1.0
 MAX_DELAY_AFTER_SERVING_S = 10.0
@@ -77,17 +78,31 @@ def decide_restart(
         return RestartDecision(cause, count, None)
     if exemption:
         delay_s = RETRY_DELAY_S if cause.reason is Reason.START_FAILED else 0.0
-        return RestartDecision(_append(cause, f"not counted, because {exemption}"), failure_count, delay_s)
+        return RestartDecision(
+            _append(cause, Message("not counted, because {}", "不计入失败次数：{}", exemption)),
+            failure_count,
+            delay_s,
+        )
     if limit is not None and count > limit:
-        return RestartDecision(_append(cause, f"restarts.limit of {limit} reached"), count, None)
+        return RestartDecision(
+            _append(cause, Message("restarts.limit of {} reached", "已达到 restarts.limit（{}）", limit)), count, None
+        )
     delay_s = compute_backoff(count, facts.jitter, max_delay_s)
     if delay_s:
-        cause = _append(cause, f"{count} consecutive failures, restart delayed by {delay_s:.0f} s")
+        cause = _append(
+            cause,
+            Message(
+                "{} consecutive failures, restart delayed by {:.0f} s",
+                "已连续失败 {} 次，重启推迟 {:.0f} 秒",
+                count,
+                delay_s,
+            ),
+        )
     return RestartDecision(cause, count, delay_s)
 
 
 def _append(cause: Cause, text: str) -> Cause:
-    return replace(cause, message=f"{cause.message}; {text}")
+    return replace(cause, message=Message("{}; {}", "{}；{}", cause.message, text))
 
 
 def is_host_faulty(node: FactView) -> bool:

@@ -15,7 +15,10 @@ from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.group import GroupState
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message, add_remark
 from yrnode.model.revision import ComponentRollout
+from yrnode.model.terms import name_state
+from yrnode.model.text import join_names
 
 
 def list_dependent_groups(service: str, facts: Facts) -> tuple[str, ...]:
@@ -66,7 +69,9 @@ def find_broken_service(group: str, facts: Facts, *, takes_current: bool = False
     for service, nodes in list_awaited_services(group, facts, takes_current=takes_current).items():
         for node in nodes:
             if _is_broken(service, node, facts):
-                return f"{service} on {node} ({_describe_state(service, node, facts)})"
+                return Message(
+                    "{} on {} ({})", "{} on {}（{}）", service, node, _describe_state(service, node, facts)
+                )
     return None
 
 
@@ -90,7 +95,7 @@ def list_unready_parts(component: ComponentView, facts: Facts) -> list[str]:
     if group is None or group.record.state is not GroupState.RUNNING:
         return []
     parts = (member for member in facts.list_members(group) if component.spec.has_part(member.spec))
-    return [f"{part.name} ({part.state.value})" for part in parts if part.state is not ComponentState.READY]
+    return [add_remark(part.name, name_state(part.state)) for part in parts if part.state is not ComponentState.READY]
 
 
 def describe_unready_services(group: str | None, facts: Facts, *, takes_current: bool = False) -> Iterator[str]:
@@ -98,20 +103,27 @@ def describe_unready_services(group: str | None, facts: Facts, *, takes_current:
     for service, nodes in list_awaited_services(group, facts, takes_current=takes_current).items():
         by_state = group_pairs((_describe_state(service, node, facts), node) for node in nodes)
         by_state.pop(ComponentState.READY.value, None)
-        yield from (f"{service} on {', '.join(unready)} ({state})" for state, unready in by_state.items())
+        yield from (
+            Message("{0} on {1} ({2})", "{1} 上的 {0}（{2}）", service, join_names(unready), state)
+            for state, unready in by_state.items()
+        )
 
 
 def _describe_state(service: str, node: str, facts: Facts) -> str:
     if node == facts.node_name:
         own = facts.components.get(service)
         if own is None:
-            return "not loaded yet"
+            return Message("not loaded yet", "尚未加载")
         is_ending = own.exit_cause is not None or own.restart_request is not None or not own.should_run
         return (ComponentState.STOPPING if is_ending and own.state is ComponentState.READY else own.state).value
     if node not in facts.cluster.nodes:
-        return "node fenced" if node in facts.cluster.fences else "node absent"
+        return (
+            Message("node fenced", "节点已隔离")
+            if node in facts.cluster.fences
+            else Message("node absent", "节点离线")
+        )
     report = facts.cluster.get_component_report(node, service)
     if report is None:
-        return "not loaded yet"
+        return Message("not loaded yet", "尚未加载")
     is_ending = report.state is ComponentState.READY and not report.should_run
     return (ComponentState.STOPPING if is_ending else report.state).value

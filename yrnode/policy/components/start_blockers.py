@@ -6,6 +6,7 @@ from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import ROUTER, find_cache
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
+from yrnode.model.message import Message, add_remark
 from yrnode.model.revision import get_number, name_revision
 from yrnode.policy.components.cached_blocks import describe_start_blocker, has_missed_empty_cache
 
@@ -22,25 +23,25 @@ def find_revision_blocker(component: ComponentView, facts: Facts) -> str:
     name = name_revision(revision)
     group = facts.groups.get(target)
     if revision not in revisions.rendered or revisions.is_outdated(target):
-        return f"{name} ({revisions.describe_unavailable(revision)})"
+        return add_remark(name, revisions.describe_unavailable(revision))
     rendered = revisions.rendered[revision]
     if rendered.error and rendered.targets[target].uses_scripts:
-        return f"{name} ({rendered.error})"
+        return add_remark(name, rendered.error)
     if problem := _find_lacking_keys(target, facts):
-        return f"{name} ({problem})"
+        return add_remark(name, problem)
     if group is None or group.kind is GroupKind.CACHE:
         return ""
     state = group.record.rollout
     if state.follows_current and revision == revisions.current:
         check = revisions.check
-        if problem := check.problem if check.revision == revision else "not checked yet":
-            return f"{name} ({problem})"
+        if problem := check.problem if check.revision == revision else Message("not checked yet", "尚未校验"):
+            return add_remark(name, problem)
     is_new_reader = state.follows_current or has_missed_empty_cache(target, state, facts)
     if is_new_reader and (blocks := describe_start_blocker(target, revision, facts)):
         return blocks
     cache = find_cache(facts.group_layouts)
     if cache and not (cache in facts.groups and facts.groups[cache].members):
-        return "a worker on this node"
+        return Message("a worker on this node", "本节点上的 worker")
     return _find_used_resource(group, facts)
 
 
@@ -58,8 +59,12 @@ def describe_first_revision(facts: Facts) -> str:
     revisions = facts.revisions
     stored = facts.cluster.current_revision
     if stored is not None:
-        return f"{name_revision(stored.id)} ({revisions.describe_unavailable(stored.id)})"
-    return f"the first revision (from {revisions.rendered[revisions.current].nodes[0]}, or from yrnode apply)"
+        return add_remark(name_revision(stored.id), revisions.describe_unavailable(stored.id))
+    return Message(
+        "the first revision (from {}, or from yrnode apply)",
+        "首个修订版本（来自 {} 或 yrnode apply）",
+        revisions.rendered[revisions.current].nodes[0],
+    )
 
 
 def _find_used_resource(group: GroupView, facts: Facts) -> str:
@@ -73,7 +78,12 @@ def _find_used_resource(group: GroupView, facts: Facts) -> str:
             continue
         is_first = other.should_run and _get_seniority(other) < _get_seniority(group)
         if is_first or any(member.state in WITH_PROCESS for member in facts.list_members(other)):
-            return f"{min(shared)} (used by {other.name} until it is stopped or rolled out)"
+            return Message(
+                "{} (used by {} until it is stopped or rolled out)",
+                "{}（被 {} 占用，直到其停止或上线）",
+                min(shared),
+                other.name,
+            )
     return ""
 
 

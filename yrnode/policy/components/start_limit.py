@@ -20,6 +20,7 @@ from yrnode.model.derived import derive_once
 from yrnode.model.facts import ComponentView, Facts, GroupView, LastProgress
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message
 
 MAX_FACTOR = 8
 """Times `start_timeout`. A start that hangs may use CPU time for ever."""
@@ -109,22 +110,35 @@ def is_working(component: ComponentView) -> bool:
 def explain_timeout(component: ComponentView, facts: Facts) -> Cause:
     spec = component.spec
     limit_s = get_limit(component, facts.groups) + round(get_extension_s(component, facts))
-    missing = [f"{name}: {component.checks[name].last_result.detail}" for name in component.missing_gates]
-    detail = missing[0] if missing else "its main process was not found"
-    message = f"did not become ready within {limit_s:g} s"
-    advice = spec.start_timeout_key and f"; for more time, raise {spec.start_timeout_key}"
+    missing = [
+        Message("{}: {}", "{}：{}", name, component.checks[name].last_result.detail)
+        for name in component.missing_gates
+    ]
+    detail = missing[0] if missing else Message("its main process was not found", "未找到其主进程")
+    message = Message("did not become ready within {:g} s", "未在 {:g} 秒内就绪", limit_s)
+    advice = spec.start_timeout_key and Message(
+        "; for more time, raise {}", "；如需更多时间，请调高 {}", spec.start_timeout_key
+    )
     cause = Cause(Reason.START_TIMEOUT, message + advice, detail, component.name, is_symptom=bool(spec.group))
     group = facts.groups.get(spec.group or "")
     if group is not None and facts.now < get_progress_end(group, facts):
         # The next start can go on for as long, so it needs no longer limit.
-        return replace(cause, message=f"{message}, the longest time for a start that makes progress{advice}")
+        return replace(
+            cause,
+            message=Message(
+                "{}, the longest time for a start that makes progress{}",
+                "{}，这是持续有进展的启动所允许的最长时间{}",
+                message,
+                advice,
+            ),
+        )
     if not is_working(component) and not _is_group_working(component, facts):
         return cause
     worked_s = min(limit_s, DAY_S)
-    message += ", but was still working"
+    message += Message(", but was still working", "，但仍在工作")
     next_s = compute_limit(spec.start_timeout_s, worked_s)
     if next_s > limit_s and not facts.settings.only_exits:
-        message += f"; the next start gets {next_s:g} s"
+        message += Message("; the next start gets {:g} s", "；下次启动的时限为 {:g} 秒", next_s)
     return replace(cause, message=message + advice, worked_s=worked_s)
 
 

@@ -9,6 +9,7 @@ from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.message import Message
 from yrnode.model.revision import name_revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.succession import Succession
@@ -46,7 +47,7 @@ def decide_start(component: ComponentView, facts: Facts) -> ComponentAction | No
         request = facts.operator_requests.get(target)
         drain_s = request.drain_s if request and request.rollout else FINISH_REQUESTS_S
         revision = revisions.assigned[target]
-        cause = Cause(Reason.OPERATOR, f"restarts with {name_revision(revision)}")
+        cause = Cause(Reason.OPERATOR, Message("restarts with {}", "以{} 重启", name_revision(revision)))
     elif component.restart_request is not None:
         drain_s, revision, cause = component.restart_drain_s, component.early_revision, component.restart_request
     else:

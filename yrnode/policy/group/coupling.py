@@ -12,6 +12,7 @@ from dataclasses import replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupRecord, GroupState
+from yrnode.model.message import Message
 from yrnode.policy.cluster import operator_requests
 
 
@@ -37,7 +38,11 @@ def create_cause(first: str, why: str, failed_starts: int) -> Cause:
 
     Coupled groups share the count of failed starts, or each would end the other's try with empty directories.
     """
-    return Cause(Reason.COUPLED, f"restarts with {first} ({why})", failed_starts=failed_starts)
+    return Cause(
+        Reason.COUPLED,
+        Message("restarts with {} ({})", "随 {} 一同重启（{}）", first, why),
+        failed_starts=failed_starts,
+    )
 
 
 def find_coupled_records(names: Iterable[str], facts: Facts) -> dict[str, GroupRecord]:

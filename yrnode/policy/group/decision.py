@@ -39,6 +39,8 @@ from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.lifecycle import FAILURE_RESET_S
+from yrnode.model.message import Message
+from yrnode.model.terms import name_state
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol, replacements
 from yrnode.policy.cluster.writes import write_records
 from yrnode.policy.components import (
@@ -66,7 +68,7 @@ limited."""
 
 
 def create_first_record() -> GroupRecord:
-    return GroupRecord(1, GroupState.STOPPING, Cause(Reason.START, "first start"))
+    return GroupRecord(1, GroupState.STOPPING, Cause(Reason.START, Message("first start", "首次启动")))
 
 
 def decide_action(group: GroupView, facts: Facts) -> SaveRecord | WriteRecords | PublishPhase | None:
@@ -130,8 +132,16 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, facts: Facts)
             # etcd has lost data before. A node that has just returned may be about to restore an earlier record.
             record = replace(record, backoff_s=cluster_sync.RESTORE_PERIOD_S)
         return write_records(GroupOperation.RESTORE_RECORD, group, record.cause, record, facts)
-    found = f"generation {stored.record.generation}, {stored.record.state.value}" if stored else "no record"
-    cause = Cause(Reason.ETCD_DATA_LOST, "etcd lost data", f"it had {found}")
+    found = (
+        Message("generation {}, {}", "第 {} 代，{}", stored.record.generation, name_state(stored.record.state))
+        if stored
+        else Message("no record", "无记录")
+    )
+    cause = Cause(
+        Reason.ETCD_DATA_LOST,
+        Message("etcd lost data", "etcd 丢失了数据"),
+        Message("it had {}", "其中的记录：{}", found),
+    )
     return write_records(GroupOperation.RESTORE_RECORD, group, cause, group.record, facts)
 
 
@@ -215,7 +225,11 @@ def _check_running_group(group: GroupView, facts: Facts) -> WriteRecords | None:
     has_ranks = group.kind is GroupKind.SERVING
     if has_ranks and not group.should_run:
         # This stops the members on all nodes. The new generation starts only when the group should run again.
-        return _restart_group(group, group.stop_cause or Cause(Reason.OPERATOR, "stopped by an operator"), facts)
+        return _restart_group(
+            group,
+            group.stop_cause or Cause(Reason.OPERATOR, Message("stopped by an operator", "已被手动停止")),
+            facts,
+        )
     failure = serving.find_failure(group, facts) if has_ranks else cache.find_failure(group, facts)
     match engine_recovery.decide_step(group, failure, facts):
         case Cause() as cause:
@@ -237,7 +251,7 @@ def _record_stability(group: GroupView, facts: Facts) -> WriteRecords | None:
     """Reset the failure count, and mark the revision as good, if the group has been ready for long enough."""
     ready_s = facts.now - group.ready_since if group.ready_since is not None else 0.0
     if group.record.failures and ready_s >= FAILURE_RESET_S:
-        cause = Cause(Reason.RECOVERED, f"ready for {FAILURE_RESET_S / 60:g} min")
+        cause = Cause(Reason.RECOVERED, Message("ready for {:g} min", "已稳定运行 {:g} 分钟", FAILURE_RESET_S / 60))
         return write_records(GroupOperation.RESET_FAILURES, group, cause, replace(group.record, failures=0), facts)
     state = group.record.rollout
     ready_since = group.ready_since

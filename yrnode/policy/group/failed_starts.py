@@ -14,6 +14,7 @@ from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.layout import SERVICE
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 from yrnode.policy.components.restart import is_host_faulty
 
 RECOMPILE_AFTER = 2
@@ -30,7 +31,14 @@ def count_failed_start(group: GroupView, cause: Cause, facts: Facts) -> Cause:
     cause = replace(cause, failed_starts=min(group.record.cause.failed_starts + 1, END - 1))
     if cause.failed_starts != RECOMPILE_AFTER:
         return cause
-    return replace(cause, message=f"{cause.message}; trying once with an empty directory for compiled files")
+    return replace(
+        cause,
+        message=Message(
+            "{}; trying once with an empty directory for compiled files",
+            "{}；将使用空的编译缓存目录重试一次",
+            cause.message,
+        ),
+    )
 
 
 def _may_be_compiled_files(group: GroupView, cause: Cause) -> bool:

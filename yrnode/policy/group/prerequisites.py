@@ -9,6 +9,8 @@ from yrnode.model.cause import Cause
 from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupKind, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message, add_remark
+from yrnode.model.terms import name_state
 from yrnode.policy.cluster import protocol, replacements
 from yrnode.policy.components import component
 
@@ -22,12 +24,12 @@ def find_unmet(group: GroupView, facts: Facts) -> Iterator[str]:
         reports = facts.cluster.phase_reports(group.name)
         phases = {reports[node].phase for node in group.nodes if node in reports}
         if phases <= _WITHOUT_PROCESS and Phase.CLEAN not in phases:
-            yield "no cache worker is enabled"
+            yield Message("no cache worker is enabled", "没有启用任何缓存 worker")
     else:
         members = facts.list_members(group)
         yield from dict.fromkeys(d for m in members for d in component.find_unready_dependencies(m, facts))
     if not facts.cluster.etcd_data_id:
-        yield "etcd (data ID not read yet)"
+        yield Message("etcd (data ID not read yet)", "etcd（尚未读取数据 ID）")
 
 
 def find_unmet_here(group: GroupView, facts: Facts) -> str:
@@ -41,7 +43,16 @@ def find_awaited_nodes(group: GroupView, facts: Facts) -> Iterator[tuple[str, st
     """Return the nodes that the start waits for, each with a description."""
     reports = facts.cluster.phase_reports(group.name)
     for node, version in protocol.find_incompatible_nodes(facts).items():
-        yield node, f"{node} (protocol version {version}, {facts.protocol_version} here)"
+        yield (
+            node,
+            Message(
+                "{} (protocol version {}, {} here)",
+                "{}（协议版本 {}，本节点为 {}）",
+                node,
+                version,
+                facts.protocol_version,
+            ),
+        )
     for node in group.nodes:
         if line := _describe_unclean_node(group, node, reports.get(node), facts):
             yield node, line
@@ -49,7 +60,15 @@ def find_awaited_nodes(group: GroupView, facts: Facts) -> Iterator[tuple[str, st
     present = {*group.nodes, *facts.cluster.fences, *replacements.list_replaced_nodes(group.record, facts)}
     for node in (node for node in group.record.nodes if node not in present):
         if line := _describe_unclean_node(group, node, reports.get(node), facts):
-            yield node, f"{line}; it left the group: if it is powered off, run yrnode fence {node} --confirm-off"
+            yield (
+                node,
+                Message(
+                    "{}; it left the group: if it is powered off, run yrnode fence {} --confirm-off",
+                    "{}；它已离开该组：若已关机，请执行 yrnode fence {} --confirm-off",
+                    line,
+                    node,
+                ),
+            )
 
 
 def _describe_unclean_node(group: GroupView, node: str, report: PhaseReport | None, facts: Facts) -> str:
@@ -57,16 +76,24 @@ def _describe_unclean_node(group: GroupView, node: str, report: PhaseReport | No
     if report is None:
         # A fenced node has no worker to wait for. A missing rank is still needed.
         is_fenced = group.kind is GroupKind.CACHE and node in facts.cluster.fences
-        return "" if is_fenced else f"{node} (absent)"
+        return "" if is_fenced else Message("{} (absent)", "{}（离线）", node)
     if (report.generation, report.revision) != (group.record.generation, group.record.rollout.revision):
-        return f"{node} (has not reported for generation {group.record.generation})"
+        return Message(
+            "{} (has not reported for generation {})", "{}（尚未上报第 {} 代的状态）", node, group.record.generation
+        )
     if group.kind is GroupKind.CACHE and report.phase in _WITHOUT_PROCESS:
         return ""
     if report.phase is Phase.STOPPING and report.detail:
         # Nothing runs there any more. The detail is what the node waits for.
-        return f"{node} ({report.detail})"
+        return add_remark(node, report.detail)
     if report.phase is not Phase.CLEAN:
-        return f"{node} ({report.phase.value}{': ' + report.detail if report.detail else ''})"
+        return Message(
+            "{} ({}{})",
+            "{}（{}{}）",
+            node,
+            name_state(report.phase),
+            report.detail and Message(": {}", "：{}", report.detail),
+        )
     return ""
 
 

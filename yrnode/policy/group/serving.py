@@ -14,6 +14,8 @@ from dataclasses import replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, Connection, Facts, GroupView, NodeAbsence
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
+from yrnode.model.message import Message
+from yrnode.model.terms import name_state
 from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.components import component, memory, mounts, start_limit
 from yrnode.policy.components.phase import BEFORE_READY
@@ -44,7 +46,11 @@ def _find_empty_disk(group: GroupView, facts: Facts) -> Cause | None:
     # Without the group's revision, the next record could not say which blocks are left in the cache.
     if was_member or is_active or facts.revisions.is_provisional or facts.node_name not in group.record.nodes:
         return None
-    return Cause(Reason.NODE_LOST, "was replaced, or has lost its state_dir", node=facts.node_name)
+    return Cause(
+        Reason.NODE_LOST,
+        Message("was replaced, or has lost its state_dir", "已被更换，或丢失了 state_dir"),
+        node=facts.node_name,
+    )
 
 
 def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | None:
@@ -60,9 +66,13 @@ def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | Non
         # This may also be an operator's stop that was revoked before the group record could be written.
         return cause
     if group.stopped_on_purpose:
-        return Cause(Reason.START, "start after a shutdown")
+        return Cause(Reason.START, Message("start after a shutdown", "停机后启动"))
     # The host was rebooted, or the process exited while yrnode did not run.
-    return Cause(Reason.NODE_LOST, "was not running when yrnode started", f"generation {group.record.generation}")
+    return Cause(
+        Reason.NODE_LOST,
+        Message("was not running when yrnode started", "在 yrnode 启动时未运行"),
+        Message("generation {}", "第 {} 代", group.record.generation),
+    )
 
 
 def _find_late_node(group: GroupView, facts: Facts) -> Cause | None:
@@ -93,8 +103,13 @@ def _find_late_node(group: GroupView, facts: Facts) -> Cause | None:
         # A node with working members applies their limit itself, which its scripts of `env_from` may have raised.
         allowed_s = start_limit.MAX_FACTOR * timeout_s if report.is_working or is_progressing else timeout_s
         if is_current and facts.now >= began_at + allowed_s and report.phase in BEFORE_READY:
-            message = f"did not become ready within {allowed_s:g} s"
-            return Cause(Reason.START_TIMEOUT, message, report.detail or f"phase {report.phase.value}", node=node)
+            message = Message("did not become ready within {:g} s", "未在 {:g} 秒内就绪", allowed_s)
+            return Cause(
+                Reason.START_TIMEOUT,
+                message,
+                report.detail or Message("phase {}", "阶段：{}", name_state(report.phase)),
+                node=node,
+            )
     return None
 
 
@@ -106,7 +121,11 @@ def _find_lost_node(group: GroupView, facts: Facts) -> Cause | None:
         is_needed = group.name in absence.unreachable_groups and node in group.record.nodes
         is_needed = is_needed and node not in group.record.recovery.vacated_nodes
         if is_needed and (loss := _describe_loss(absence, facts)):
-            effect = "" if get_tolerant_ranks(group, facts) else f"; {group.name} cannot run without it"
+            effect = (
+                ""
+                if get_tolerant_ranks(group, facts)
+                else Message("; {} cannot run without it", "；{} 缺少它便无法运行", group.name)
+            )
             return Cause(Reason.NODE_LOST, loss + effect, node=node)
     return None
 
@@ -115,9 +134,19 @@ def _describe_loss(absence: NodeAbsence, facts: Facts) -> str:
     """Return why the node counts as lost, or an empty string while its ranks may return."""
     if absence.connection is Connection.NO_ANSWER:
         timeout_s = facts.settings.network_timeout_s
-        return f"did not answer for {timeout_s:g} s" if absence.silent_s >= timeout_s else ""
+        return (
+            Message("did not answer for {:g} s", "已 {:g} 秒无响应", timeout_s)
+            if absence.silent_s >= timeout_s
+            else ""
+        )
     is_lost = facts.now - absence.since >= NODE_LOST_AFTER_S
-    return "runs neither yrnode nor its ranks (connection refused)" if is_lost else ""
+    return (
+        Message(
+            "runs neither yrnode nor its ranks (connection refused)", "上的 yrnode 和 rank 均未运行（连接被拒绝）"
+        )
+        if is_lost
+        else ""
+    )
 
 
 def is_stopping_after_failure(rank: ComponentView, groups: Mapping[str, GroupView]) -> bool:
@@ -148,6 +177,8 @@ def _find_restarted_worker(worker: ComponentView, group: GroupView, facts: Facts
     running = (member for member in facts.list_members(group) if member.state in RUNNING)
     if all(member.started_ticks >= worker.started_ticks for member in running):
         return None
-    detail = f"it {worker.last_failure.cause.message}" if worker.last_failure else ""
-    message = "was restarted, and datasystem.on_worker_restart is group"
+    detail = Message("it {}", "它{}", worker.last_failure.cause.message) if worker.last_failure else ""
+    message = Message(
+        "was restarted, and datasystem.on_worker_restart is group", "已重启，且 datasystem.on_worker_restart 为 group"
+    )
     return Cause(Reason.WORKER_RESTARTED, message, detail, worker.name)

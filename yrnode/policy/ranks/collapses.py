@@ -24,7 +24,9 @@ from yrnode.model.derived import derive_once
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.message import Message
 from yrnode.model.revision import get_number
+from yrnode.model.text import join_names
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.ranks import wrong_answers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
@@ -160,22 +162,36 @@ def describe_restart_obstacle(rank: ComponentView, facts: Facts) -> str:
     group = rank.restart_unit
     collapses = update_collapses(facts)
     if wrong_answers.was_restart_useless(rank, facts):
-        return "a restart has not helped"
+        return Message("a restart has not helped", "重启未能解决问题")
     if not rank.may_restart_for(wrong_answers.ANSWERS_CHECK):
-        return "it is not restarted, because it has failed since before the check could act"
+        return Message(
+            "it is not restarted, because it has failed since before the check could act",
+            "不会重启：该检查生效之前它就已经失败",
+        )
     if partners := list_failed_together(group, facts):
-        return f"it has failed together with {', '.join(partners)}, so none leaves the router or restarts"
+        return Message(
+            "it has failed together with {}, so none leaves the router or restarts",
+            "它与 {} 同时失败，因此均不会移出路由或重启",
+            join_names(partners),
+        )
     prefill = list(_get_prefill_groups(group, facts))
     failed_prefill = [name for name in prefill if _is_collapsed(name, collapses)]
     is_recent = _measure_wait(group, facts) < RESTART_AFTER_S
     if failed_prefill and (is_recent or not _are_replaced(failed_prefill, facts)):
-        return f"so does its prefill group {failed_prefill[0]}, which comes first"
+        return Message(
+            "so does its prefill group {}, which comes first",
+            "其 prefill 组 {} 同样如此，将优先处理",
+            failed_prefill[0],
+        )
     serving = _list_serving([*_list_replicas(group, facts), *prefill], collapses, facts)
     awaited = [name for name in serving if not _has_passed_despite(name, group, facts)]
     if awaited and is_recent:
-        return f"its restart waits for the probes of {', '.join(awaited)}"
+        return Message("its restart waits for the probes of {}", "其重启正在等待 {} 的探测结果", join_names(awaited))
     if wrong_answers.get_completed_request(rank) < _find_last_recovery(group, facts):
-        return "its restart waits for new probes, because another group has recovered"
+        return Message(
+            "its restart waits for new probes, because another group has recovered",
+            "另一个组已恢复，其重启正在等待新的探测结果",
+        )
     return ""
 
 

@@ -19,6 +19,7 @@ from yrnode.model.feature import Feature
 from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message, join_messages
 from yrnode.policy.ranks import excuses
 from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.policy.ranks.stall_limit import FULL_CACHE, compute_limit
@@ -58,7 +59,7 @@ def find_fault(rank: ComponentView, facts: Facts) -> Cause | None:
     if frozen := _find_frozen_engine(rank, facts):
         return frozen
     if "asleep" in rank.get_result("sleep").measurements:
-        return Cause(Reason.ASLEEP, f"is {rank.get_result('sleep').detail}", "", rank.name)
+        return Cause(Reason.ASLEEP, Message("is {}", "{}", rank.get_result("sleep").detail), "", rank.name)
     if excuses.waits_for_recovery(rank, facts):
         return None
     symptoms = (
@@ -81,7 +82,9 @@ def find_exit_in_start(rank: ComponentView, facts: Facts) -> Cause | None:
     if not has_lost_process or not rank.may_restart_for("processes"):
         return None
     detail = rank.get_result("processes").detail
-    return classify_rank_error(Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name))
+    return classify_rank_error(
+        Cause(Reason.START_FAILED, Message("lost a process of its engine", "丢失了一个引擎进程"), detail, rank.name)
+    )
 
 
 def find_start_failure(rank: ComponentView, facts: Facts) -> Cause | None:
@@ -90,10 +93,17 @@ def find_start_failure(rank: ComponentView, facts: Facts) -> Cause | None:
         return exited
     plugins = rank.get_result("plugins")
     if "ends_start" in plugins.measurements:
-        return Cause(Reason.CONFIGURATION, "must not serve without yrnode's plug-ins", plugins.detail, rank.name)
+        return Cause(
+            Reason.CONFIGURATION,
+            Message("must not serve without yrnode's plug-ins", "缺少 yrnode 的插件，不得提供服务"),
+            plugins.detail,
+            rank.name,
+        )
     engine = rank.get_result("engine")
     if engine.measurements.get("stopped_s", 0.0) >= START_FAULT_S and rank.may_restart_for("engine"):
-        return Cause(Reason.HUNG, "hangs: it is frozen in its start", engine.detail, rank.name)
+        return Cause(
+            Reason.HUNG, Message("hangs: it is frozen in its start", "挂起：启动过程中冻结"), engine.detail, rank.name
+        )
     symptom = _find_errors(rank, facts)
     if symptom is not None:
         symptom = replace(symptom, limit_s=START_ERRORS_S)
@@ -108,18 +118,20 @@ def _evaluate(symptom: Symptom, rank: ComponentView, facts: Facts) -> Cause:
     excuse = excuses.find_excuse(rank, facts)
     limit_s = max(symptom.limit_s, excuse.limit_s if excuse else 0.0)
     if not rank.may_restart_for(*symptom.checks):
-        outlook = "no restart: a check has mode observe"
+        outlook = Message("no restart: a check has mode observe", "不会重启：有检查处于 observe 模式")
     elif limit_s == math.inf:
-        outlook = "no restart: the requests may be faulty"
+        outlook = Message("no restart: the requests may be faulty", "不会重启：可能是请求本身有误")
     elif symptom.lasted_s < limit_s and facts.settings.only_exits:
-        outlook = "no restart: restarts.only_exits is on"
+        outlook = Message("no restart: restarts.only_exits is on", "不会重启：已开启 restarts.only_exits")
     elif symptom.lasted_s < limit_s:
-        outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
+        outlook = Message("restart after {:.0f} s", "持续 {:.0f} 秒后将重启", limit_s) + (
+            Message(", since {}", "，因为{}", excuse.reason) if excuse else ""
+        )
     else:
         return symptom.cause
     # The next stall limit matters only after the restart.
     seen = _get_missed_tests(rank)[1] if symptom.cause.stalled_s else symptom.cause.detail
-    detail = f"{outlook}; {seen}"
+    detail = Message("{}; {}", "{}；{}", outlook, seen)
     return Cause(Reason.NOT_ANSWERING, symptom.message, detail, rank.name, is_symptom=symptom.cause.is_symptom)
 
 
@@ -136,8 +148,13 @@ def _find_frozen_engine(rank: ComponentView, facts: Facts) -> Cause | None:
     stalled_s = stopped_s if is_headless else _get_progress(rank).get("stalled_s", 0.0)
     if not missed and not (_is_untested(rank) and stalled_s >= UNTESTED_FROZEN_S):
         return None
-    second = test if missed else f"no progress for {stalled_s:.0f} s"
-    return Cause(Reason.HUNG, "hangs: its engine is frozen", f"{engine.detail}; {second}", rank.name)
+    second = test if missed else Message("no progress for {:.0f} s", "已 {:.0f} 秒没有进展", stalled_s)
+    return Cause(
+        Reason.HUNG,
+        Message("hangs: its engine is frozen", "挂起：引擎已冻结"),
+        Message("{}; {}", "{}；{}", engine.detail, second),
+        rank.name,
+    )
 
 
 def _find_silence(rank: ComponentView, facts: Facts) -> Symptom | None:
@@ -151,9 +168,9 @@ def _find_silence(rank: ComponentView, facts: Facts) -> Symptom | None:
     if "queued" in progress and not is_proven:
         return None
     cause = _explain_silence(rank, test, is_idle, facts)
-    message = f"answers nothing: {cause.message}"
+    message = Message("answers nothing: {}", "不响应任何请求：{}", cause.message)
     limit_s = 0.0 if is_proven else progress["stall_limit_s"]
-    cause = replace(cause, message=f"hangs: {cause.message}")
+    cause = replace(cause, message=Message("hangs: {}", "挂起：{}", cause.message))
     return Symptom(message, cause, progress["stalled_s"], limit_s, ("engine", "progress", "canary"))
 
 
@@ -176,28 +193,57 @@ def _hangs_after_exception(rank: ComponentView, facts: Facts) -> bool:
 def _explain_silence(rank: ComponentView, test: str, is_idle: bool, facts: Facts) -> Cause:
     progress = _get_progress(rank)
     members = _list_group_members(rank, facts)
-    stall = f"no progress for {progress['stalled_s']:.0f} s"
+    stall = Message("no progress for {:.0f} s", "已 {:.0f} 秒没有进展", progress["stalled_s"])
     if _hangs_after_exception(rank, facts):
         exception = rank.get_result("engine").detail
-        raised = classify_rank_error(Cause(Reason.HUNG, f"{stall} after a worker's exception", exception, rank.name))
+        raised = classify_rank_error(
+            Cause(
+                Reason.HUNG,
+                Message("{} after a worker's exception", "worker 抛出异常后{}", stall),
+                exception,
+                rank.name,
+            )
+        )
         return replace(raised, is_symptom=is_victim(raised.error))
     if "server_busy" in rank.get_result("engine").measurements and rank.fails_now("health"):
-        return Cause(Reason.HUNG, f"its API server is busy and uses CPU, {stall}", test, rank.name)
+        return Cause(
+            Reason.HUNG,
+            Message("its API server is busy and uses CPU, {}", "其 API 服务进程持续占用 CPU，{}", stall),
+            test,
+            rank.name,
+        )
     if progress.get("cache_usage", 0.0) >= FULL_CACHE and not progress["running"]:
-        cache = f"KV cache {100 * progress['cache_usage']:.0f} % full, 0 running, {progress['waiting']:.0f} waiting"
-        return Cause(Reason.HUNG, f"{cache}, {stall}", test, rank.name)
+        cache = Message(
+            "KV cache {:.0f} % full, 0 running, {:.0f} waiting",
+            "KV cache 使用率 {:.0f} %，0 个请求在运行，{:.0f} 个在等待",
+            100 * progress["cache_usage"],
+            progress["waiting"],
+        )
+        return Cause(Reason.HUNG, Message("{}, {}", "{}，{}", cache, stall), test, rank.name)
     # The ranks of a group step together, so a request to one of them stalls all.
     count = sum(_get_progress(member).get("in_flight", 0.0) for member in members)
-    stall += " with 1 request in flight" if count == 1 else f" with {count:.0f} requests in flight"
+    stall += (
+        Message(" with 1 request in flight", "，有 1 个在途请求")
+        if count == 1
+        else Message(" with {:.0f} requests in flight", "，有 {:.0f} 个在途请求", count)
+    )
     cause = Cause(Reason.HUNG, stall, test, rank.name, is_symptom=True)
     if is_idle:
-        return replace(cause, message=f"no CPU time and {stall}")
-    if frozen := [f"{m.name}: {m.get_result('engine').detail}" for m in members if m.fails_now("engine")]:
-        return replace(cause, detail="; ".join([*frozen, test]))
+        return replace(cause, message=Message("no CPU time and {}", "未使用 CPU，且{}", stall))
+    if frozen := [
+        Message("{}: {}", "{}：{}", m.name, m.get_result("engine").detail) for m in members if m.fails_now("engine")
+    ]:
+        return replace(cause, detail=join_messages("; ", [*frozen, test]))
     limit_s = progress["stall_limit_s"]
     next_s = compute_limit(rank.spec.get_params("progress", ProgressParams)["stall_timeout_s"], limit_s)
-    advice = f"the next limit is {next_s:.0f} s" if next_s > limit_s else "raise stall_timeout"
-    detail = f"in case of a long prompt or a compilation, {advice}; {test}"
+    advice = (
+        Message("the next limit is {:.0f} s", "下次的时限为 {:.0f} 秒", next_s)
+        if next_s > limit_s
+        else Message("raise stall_timeout", "请调高 stall_timeout")
+    )
+    detail = Message(
+        "in case of a long prompt or a compilation, {}; {}", "若原因是长提示词或编译，{}；{}", advice, test
+    )
     return replace(cause, detail=detail, stalled_s=min(limit_s, DAY_S))
 
 
@@ -206,7 +252,7 @@ def _find_errors(rank: ComponentView, _: Facts) -> Symptom | None:
     result = rank.get_result("canary")
     if "errors_s" not in result.measurements:
         return None
-    cause = Cause(Reason.CHECK_FAILED, "answers only with errors", result.detail, rank.name)
+    cause = Cause(Reason.CHECK_FAILED, Message("answers only with errors", "只返回错误"), result.detail, rank.name)
     # Clients with pauses between their requests get the time to refute the test.
     lasted_s = 0.0 if "clients_succeed" in result.measurements else result.measurements["errors_s"]
     return Symptom(cause.message, cause, lasted_s, ERRORS_S, ("canary",))
@@ -221,7 +267,7 @@ def _find_failed_health(rank: ComponentView, facts: Facts) -> Symptom | None:
     is_busy = "timed_out" in result.measurements and "server_busy" in rank.get_result("engine").measurements
     if not rank.has_failed("health") or is_busy or "works" in _get_progress(rank):
         return None
-    cause = Cause(Reason.CHECK_FAILED, "failed check health", result.detail, rank.name)
+    cause = Cause(Reason.CHECK_FAILED, Message("failed check health", "未通过 health 检查"), result.detail, rank.name)
     return Symptom(cause.message, cause, facts.now - rank.checks["health"].failing_since, 0.0, ("health",))
 
 
@@ -238,7 +284,7 @@ def _find_failing_clients(rank: ComponentView, facts: Facts) -> Symptom | None:
     if rank.active_breaker and cache and facts.now - cache.refuted_at < FAILED_LOAD_S:
         # The rank would answer their retries, because each failed load opens its circuit breaker.
         return None
-    message = "answers clients only with errors"
+    message = Message("answers clients only with errors", "对客户端只返回错误")
     cause = Cause(Reason.CHECK_FAILED, message, rank.get_result("progress").detail, rank.name, still_answers=True)
     limit_s = progress["stall_limit_s"] if "succeeded_before" in progress else math.inf
     return Symptom(message, cause, progress["failing_s"], limit_s, ("progress", "canary"))
@@ -258,13 +304,23 @@ def _find_stuck_clients(rank: ComponentView, facts: Facts) -> Symptom | None:
     canary = rank.get_result("canary")
     if not lasted_s or not (canary.status is CheckStatus.OK or "missed" in canary.measurements):
         return None
-    message = f"several requests have not finished for {lasted_s:.0f} s"
-    hint = "; they may wait for the external cache" if rank.spec.uses_external_cache else ""
+    message = Message("several requests have not finished for {:.0f} s", "多个请求已 {:.0f} 秒未完成", lasted_s)
+    hint = (
+        Message("; they may wait for the external cache", "；它们可能在等待外部缓存")
+        if rank.spec.uses_external_cache
+        else ""
+    )
     detail = rank.get_result("progress").detail + hint
-    cause = Cause(Reason.HUNG, f"hangs: {message}", detail, rank.name, still_answers=True)
+    cause = Cause(Reason.HUNG, Message("hangs: {}", "挂起：{}", message), detail, rank.name, still_answers=True)
     cause = _find_lost_cache_connection(rank, facts) or cause
     limit_s = progress["stall_limit_s"] * (2 if awaits_repetitions else 1)
-    return Symptom(f"answers only tests: {message}", cause, lasted_s, limit_s, ("progress", "canary"))
+    return Symptom(
+        Message("answers only tests: {}", "只响应测试请求：{}", message),
+        cause,
+        lasted_s,
+        limit_s,
+        ("progress", "canary"),
+    )
 
 
 def _find_stuck_repetitions(rank: ComponentView, _: Facts) -> Symptom | None:
@@ -272,9 +328,15 @@ def _find_stuck_repetitions(rank: ComponentView, _: Facts) -> Symptom | None:
     progress = rank.get_result("progress")
     if not (lasted_s := progress.measurements.get("stuck_again_s")):
         return None
-    message = f"requests have been stuck for {lasted_s:.0f} s, also new attempts"
-    cause = Cause(Reason.HUNG, f"hangs: {message}", progress.detail, rank.name, still_answers=True)
-    return Symptom(f"answers only tests: {message}", cause, lasted_s, 0.0, ("progress", "canary"))
+    message = Message(
+        "requests have been stuck for {:.0f} s, also new attempts", "请求已卡住 {:.0f} 秒，重试也是如此", lasted_s
+    )
+    cause = Cause(
+        Reason.HUNG, Message("hangs: {}", "挂起：{}", message), progress.detail, rank.name, still_answers=True
+    )
+    return Symptom(
+        Message("answers only tests: {}", "只响应测试请求：{}", message), cause, lasted_s, 0.0, ("progress", "canary")
+    )
 
 
 def _find_lost_cache_connection(rank: ComponentView, facts: Facts) -> Cause | None:
@@ -295,13 +357,29 @@ def _find_lost_cache_connection(rank: ComponentView, facts: Facts) -> Cause | No
     checks: tuple[CheckName, ...] = "cache", "progress", "canary"
     if rank.get_result("canary").status is not CheckStatus.OK or not rank.may_restart_for(*checks):
         return None
-    detail = "; ".join(f"{name}: {rank.get_result(name).detail}" for name in checks)
-    stuck = f"requests with external cache hits have not finished for {backlog_s:.0f} s"
+    detail = join_messages("; ", (Message("{}: {}", "{}：{}", name, rank.get_result(name).detail) for name in checks))
+    stuck = Message(
+        "requests with external cache hits have not finished for {:.0f} s",
+        "命中外部缓存的请求已 {:.0f} 秒未完成",
+        backlog_s,
+    )
     users = [other for other in facts.components.values() if "cache" in other.checks]
     workers = [other.name for other in facts.components.values() if other.tier is Tier.CACHE]
     if len(users) > 1 and workers and all("lost" in user.get_result("cache").measurements for user in users):
-        return Cause(Reason.HUNG, f"does not serve the ranks: their {stuck}", detail, workers[0], still_answers=True)
-    return Cause(Reason.HUNG, f"has lost its connection to the cache: {stuck}", detail, rank.name, still_answers=True)
+        return Cause(
+            Reason.HUNG,
+            Message("does not serve the ranks: their {}", "未向 rank 提供服务：{}", stuck),
+            detail,
+            workers[0],
+            still_answers=True,
+        )
+    return Cause(
+        Reason.HUNG,
+        Message("has lost its connection to the cache: {}", "与缓存的连接已断开：{}", stuck),
+        detail,
+        rank.name,
+        still_answers=True,
+    )
 
 
 def _get_progress(rank: ComponentView) -> Measurements:

@@ -28,6 +28,7 @@ from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState
 from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, PAST_STARTUP
+from yrnode.model.message import Message
 
 MAX_CONSECUTIVE = 5
 """Recoveries without a stable period. A fault that returns this often needs new processes."""
@@ -103,7 +104,11 @@ def find_engine_fault(group: GroupView, facts: Facts) -> Cause | None:
     """Return the fault that an engine of this node reports. All engines of the group follow the first one."""
     for rank, status in _get_statuses(group, facts).items():
         if status.state is not EngineState.HEALTHY:
-            message = f"had an exception in its engine{status.exception and f': {status.exception}'}"
+            message = Message(
+                "had an exception in its engine{}",
+                "的引擎出现异常{}",
+                status.exception and Message(": {}", "：{}", status.exception),
+            )
             return Cause(Reason.ENGINE_FAULT, message, "", rank, facts.node_name, is_symptom=True)
     return None
 
@@ -184,22 +189,24 @@ def _find_timeout(group: GroupView, facts: Facts) -> Cause | None:
     if facts.now < get_deadline(group, facts):
         return None
     recovery = group.record.recovery
-    limit = f"within {facts.settings.recovery_timeout_s:g} s"
+    limit = Message("within {:g} s", "在 {:g} 秒内", facts.settings.recovery_timeout_s)
     if recovery.request_id:
-        return _create_failure(f"{recovery.instruction} did not succeed {limit}")
-    return _create_failure(f"{recovery.instruction} could not begin {limit}", _describe_delay(group, facts))
+        return _create_failure(Message("{} did not succeed {}", "{} 未能{}完成", recovery.instruction, limit))
+    return _create_failure(
+        Message("{} could not begin {}", "{} 未能{}开始", recovery.instruction, limit), _describe_delay(group, facts)
+    )
 
 
 def _describe_delay(group: GroupView, facts: Facts) -> str:
     """Name the first engine that does not wait for an instruction, of those that this node polls."""
     for rank, status in _get_poll(group, facts).statuses.items():
         if status is None:
-            return f"{rank} did not report its status"
+            return Message("{} did not report its status", "{} 未上报状态", rank)
         if status.state is EngineState.HEALTHY:
-            return f"{rank} did not notice the fault"
+            return Message("{} did not notice the fault", "{} 未发现该故障", rank)
         if status.state is not EngineState.UNHEALTHY:
-            return f"{rank} was still {status.state.value}"
-    return "an engine on another node did not wait for an instruction"
+            return Message("{} was still {}", "{} 仍处于 {} 状态", rank, status.state.value)
+    return Message("an engine on another node did not wait for an instruction", "另一节点上的引擎未等待指令")
 
 
 def _create_failure(message: str, detail: str = "") -> Cause:
@@ -232,13 +239,19 @@ def _find_failed_attempt(group: GroupView, facts: Facts) -> Cause | None:
         is_current = recovery.request_id and (status.request_id == recovery.request_id or not poll.keeps_request_id)
         has_failed = status.state is EngineState.DEAD or (status.state is EngineState.UNHEALTHY and is_current)
         if has_failed and status.error:
-            return _create_failure(f"{recovery.instruction} failed", f"{rank}: {status.error}")
+            return _create_failure(
+                Message("{} failed", "{} 失败", recovery.instruction), Message("{}: {}", "{}：{}", rank, status.error)
+            )
         if rank in poll.executing_ranks and status.state is EngineState.UNHEALTHY and not status.request_id:
             return _create_failure(
-                f"another exception followed {recovery.instruction}", f"{rank}: {status.exception}"
+                Message("another exception followed {}", "{} 之后再次出现异常", recovery.instruction),
+                Message("{}: {}", "{}：{}", rank, status.exception),
             )
     if recovery.request_id and poll.completion is not None and poll.completion.status is CheckStatus.FAIL:
-        return _create_failure(f"the test request after {recovery.instruction} failed", poll.completion.detail)
+        return _create_failure(
+            Message("the test request after {} failed", "{} 之后的测试请求失败", recovery.instruction),
+            poll.completion.detail,
+        )
     return None
 
 
@@ -251,10 +264,22 @@ def _find_lost_rank(group: GroupView, facts: Facts) -> Step:
         status = polled.get(rank)
         # A failed attempt makes all engines dead, and its error may appear only in a later answer.
         if status and status.state is EngineState.DEAD and not group.record.recovery.request_id:
-            cause = Cause(Reason.EXITED, "lost a process of its engine", "vLLM reports it as dead", rank, node)
+            cause = Cause(
+                Reason.EXITED,
+                Message("lost a process of its engine", "丢失了一个引擎进程"),
+                Message("vLLM reports it as dead", "vLLM 报告其已终止"),
+                rank,
+                node,
+            )
             return _record_loss(group, [rank], cause, facts)
         if rank in polled and status is None and number in masked and node not in facts.cluster.nodes:
-            cause = Cause(Reason.NODE_LOST, "is unreachable for yrnode and for the other ranks", "", rank, node)
+            cause = Cause(
+                Reason.NODE_LOST,
+                Message("is unreachable for yrnode and for the other ranks", "对 yrnode 和其他 rank 均不可达"),
+                "",
+                rank,
+                node,
+            )
             return _record_loss(group, [rank], cause, facts)
     return None
 
@@ -299,7 +324,16 @@ def describe_step(recovery: EngineRecovery) -> Cause:
     """Return the cause of the event for a step."""
     if recovery.cause is None:
         lost = ", ".join(recovery.lost_ranks)
-        return Cause(Reason.RECOVERED, f"serves without {lost}" if lost else "all ranks serve again")
+        return Cause(
+            Reason.RECOVERED,
+            Message("serves without {}", "在缺少 {} 的情况下提供服务", lost)
+            if lost
+            else Message("all ranks serve again", "所有 rank 已恢复服务"),
+        )
     if recovery.request_id:
-        return Cause(Reason.RECOVERING, f"sending {recovery.instruction} to the engines", recovery.request_id)
+        return Cause(
+            Reason.RECOVERING,
+            Message("sending {} to the engines", "正在向引擎发送 {}", recovery.instruction),
+            recovery.request_id,
+        )
     return recovery.cause

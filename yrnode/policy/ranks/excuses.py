@@ -14,6 +14,7 @@ from yrnode.model.group import GroupState, Phase
 from yrnode.model.incident import NodeTime
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.message import Message
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.ranks.cache_users import lacks_breaker, list_workers_lost_with_etcd
 from yrnode.policy.ranks.engine_recovery import find_engine_fault
@@ -41,19 +42,39 @@ def find_excuse(rank: ComponentView, facts: Facts) -> Excuse | None:
     found = []
     abort_s = params["abort_timeout_s"]
     if _is_worker_down(rank, facts):
-        found.append(Excuse("the worker is down or has just recovered", MAX_FACTOR * params["stall_timeout_s"]))
+        found.append(
+            Excuse(
+                Message("the worker is down or has just recovered", "本节点的 worker 不可用或刚刚恢复"),
+                MAX_FACTOR * params["stall_timeout_s"],
+            )
+        )
     elif lacks_breaker(rank, facts) and _is_other_worker_down(rank, facts):
-        reason = "the worker of another node is down or has just recovered"
+        reason = Message(
+            "the worker of another node is down or has just recovered", "其他节点的 worker 不可用或刚刚恢复"
+        )
         found.append(Excuse(reason, MAX_FACTOR * params["stall_timeout_s"]))
     # A canary that fails after the return of prefill, or through another prefill group, shows a fault of its own.
     settled_s = 0.0 if rank.fails_now("canary") else SETTLED_S
     down = [source for source in params["kv_sources"] if _was_down(source, settled_s, facts)]
     if down and (len(down) == len(params["kv_sources"]) or not rank.fails_now("canary")):
-        found.append(Excuse(f"it waits for the prefill group {down[0]}", abort_s + SETTLED_S))
+        found.append(
+            Excuse(
+                Message("it waits for the prefill group {}", "它在等待 prefill 组 {}", down[0]), abort_s + SETTLED_S
+            )
+        )
     is_full = rank.get_result("progress").measurements.get("cache_usage", 0.0) >= FULL_CACHE
     for target in params["kv_targets"] if is_full else ():
         if _was_down(target, abort_s, facts):
-            found.append(Excuse(f"it keeps blocks that the decode group {target} did not fetch", abort_s + SETTLED_S))
+            found.append(
+                Excuse(
+                    Message(
+                        "it keeps blocks that the decode group {} did not fetch",
+                        "它仍保留着 decode 组 {} 未取走的 KV 块",
+                        target,
+                    ),
+                    abort_s + SETTLED_S,
+                )
+            )
     return max(found, key=lambda excuse: excuse.limit_s, default=None)
 
 

@@ -6,6 +6,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.group import Phase
+from yrnode.model.message import Message
 
 HANDOFF_CHECK: CheckName = "handoff"
 MAX_WAIT_S = 60.0
@@ -16,7 +17,7 @@ def find_failed_handoff(rank: ComponentView) -> Cause | None:
     result = rank.get_result(HANDOFF_CHECK)
     if "hook_fails" not in result.measurements:
         return None
-    message = "fails the relay's handoff from prefill to decode"
+    message = Message("fails the relay's handoff from prefill to decode", "未能完成中继从 prefill 到 decode 的交接")
     return Cause(Reason.HANDOFF_FAILED, message, result.detail, rank.name, still_answers=True)
 
 

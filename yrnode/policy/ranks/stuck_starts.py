@@ -14,6 +14,7 @@ from yrnode.model.check_result import CheckStatus
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState, Tier
+from yrnode.model.message import Message, join_messages
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.ranks.excuses import find_excuse
 
@@ -37,7 +38,11 @@ def find_failing_gate(component: ComponentView, now: float, for_s: float = SHOWN
 
 
 def explain_failing_gate(component: ComponentView, gate: str) -> Cause:
-    message = f"answers, but does not complete its start: check {gate} keeps failing"
+    message = Message(
+        "answers, but does not complete its start: check {} keeps failing",
+        "有响应，但启动未完成：{} 检查持续失败",
+        gate,
+    )
     return Cause(Reason.START_STUCK, message, component.checks[gate].last_result.detail, component.name)
 
 
@@ -111,10 +116,15 @@ def list_published_causes(reason: Reason, group: str, facts: Facts) -> Iterator[
 
 
 def _explain_stuck_group(name: str, node: str, facts: Facts) -> Cause:
-    general = Cause(Reason.START_STUCK, f"does not complete the start of {name}", component=name, node=node)
+    general = Cause(
+        Reason.START_STUCK,
+        Message("does not complete the start of {}", "未能完成 {} 的启动", name),
+        component=name,
+        node=node,
+    )
     cause = next(list_published_causes(Reason.START_STUCK, name, facts), general)
     details = [cause.detail]
     for other in list_involved_groups(name, facts):
         if logged := next(list_published_causes(Reason.LOGGED_ERROR, other, facts), None):
-            details.append(f"{logged.culprit} logs: {logged.detail}")
-    return replace(cause, reason=Reason.START_FAILED, detail="; ".join(filter(None, details)))
+            details.append(Message("{} logs: {}", "{} 的日志：{}", logged.culprit, logged.detail))
+    return replace(cause, reason=Reason.START_FAILED, detail=join_messages("; ", details))

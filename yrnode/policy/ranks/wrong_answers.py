@@ -14,6 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.facts import ComponentView, Facts, GroupView
 from yrnode.model.lifecycle import FAILURE_RESET_S, PAST_STARTUP
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks.failed_handoffs import awaits_handoff, find_failed_handoff
 
@@ -29,7 +30,11 @@ def find_wrong_answers(rank: ComponentView) -> Cause | None:
     if history is None or not history.failing or not history.last_result.measurements.get("broken"):
         return None
     return Cause(
-        Reason.WRONG_ANSWERS, "gives wrong answers", history.last_result.detail, rank.name, still_answers=True
+        Reason.WRONG_ANSWERS,
+        Message("gives wrong answers", "回答有误"),
+        history.last_result.detail,
+        rank.name,
+        still_answers=True,
     )
 
 

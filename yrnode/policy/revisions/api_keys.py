@@ -14,6 +14,7 @@ from yrnode.model.cluster import ClusterState
 from yrnode.model.facts import Facts
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
+from yrnode.model.message import Message, join_messages
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import RolloutState, join_ids, split_id
 from yrnode.model.text import shorten_names
@@ -92,15 +93,36 @@ def list_changed_keys(revisions: RevisionView, sources: SourceKeys) -> list[str]
 def find_source_problem(group: str, applied: str, by_node: Mapping[str, str]) -> Cause | None:
     """Return why `apply` cannot take a group's keys from their sources. `applied`: the digest of its present ones."""
     nodes = group_pairs((digest or "none", node) for node, digest in by_node.items())
-    restart = "for a key in its own environment, restart yrnode"
+    restart = Message(
+        "for a key in its own environment, restart yrnode", "若密钥来自 yrnode 自身的环境变量，请重启 yrnode"
+    )
     if len(nodes) > 1:
-        places = "; ".join(f"{digest} on {shorten_names(names)}" for digest, names in nodes.items())
-        message = f"the nodes have different API keys for {group} ({places})"
-        return Cause(Reason.REFUSED_SETTINGS, message, f"give all nodes the same one; {restart}")
+        places = join_messages(
+            "; ",
+            (Message("{0} on {1}", "{1} 上为 {0}", digest, shorten_names(names)) for digest, names in nodes.items()),
+        )
+        message = Message(
+            "the nodes have different API keys for {} ({})", "各节点上 {} 的 API 密钥不一致（{}）", group, places
+        )
+        return Cause(
+            Reason.REFUSED_SETTINGS,
+            message,
+            Message("give all nodes the same one; {}", "请为所有节点配置相同的密钥；{}", restart),
+        )
     if applied and "none" in nodes:
-        message = f"the API key of {group} has vanished from its source, so the group keeps the one that it had"
-        to_open = f"to serve without a key, set unset: [VLLM_API_KEY] in groups.{group}"
-        return Cause(Reason.REFUSED_SETTINGS, message, f"set it again; {restart}; {to_open}")
+        message = Message(
+            "the API key of {} has vanished from its source, so the group keeps the one that it had",
+            "{} 的 API 密钥已从其来源中消失，该组沿用原有密钥",
+            group,
+        )
+        to_open = Message(
+            "to serve without a key, set unset: [VLLM_API_KEY] in groups.{}",
+            "若要不使用密钥，请在 groups.{} 中设置 unset: [VLLM_API_KEY]",
+            group,
+        )
+        return Cause(
+            Reason.REFUSED_SETTINGS, message, Message("set it again; {}; {}", "请重新设置；{}；{}", restart, to_open)
+        )
     return None
 
 

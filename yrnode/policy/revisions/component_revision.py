@@ -12,6 +12,7 @@ from yrnode.model.action import Catch, SaveRollout
 from yrnode.model.facts import ComponentView, Facts
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.components.successors import find_failed_rollout
@@ -67,5 +68,7 @@ def _keep_installed(name: str, state: RolloutState, parts: list[ComponentView], 
     cause = next(filter(None, (find_failed_rollout(part, facts) for part in parts)), None)
     if cause is None or state.revision != facts.revisions.assigned[name]:
         return None
-    reason = f"{replace(cause, node=facts.node_name)}; the previous relay keeps serving"
+    reason = Message(
+        "{}; the previous relay keeps serving", "{}；原中继继续提供服务", replace(cause, node=facts.node_name)
+    )
     return SaveRollout(name, replace(state, good=facts.revisions.installed[name]).return_to_good(reason))

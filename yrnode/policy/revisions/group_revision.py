@@ -29,6 +29,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts, GroupView
 from yrnode.model.group import GroupOperation
 from yrnode.model.layout import ROUTER, GroupLayout
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutState, get_number, name_revision
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.fences import list_fenced_members
@@ -106,7 +107,7 @@ def _follow_current(group: GroupView, facts: Facts) -> RevisionChange | None:
     good, planned = (revisions.get_layout(revision, group.name) for revision in (state.good, state.revision))
     if _have_colliding_blocks(good, layout) and not _have_colliding_blocks(good, planned):
         return None
-    cause = Cause(Reason.START, f"first start with {name_revision(revisions.current)}")
+    cause = Cause(Reason.START, Message("first start with {}", "以{} 首次启动", name_revision(revisions.current)))
     return RevisionChange(cause, {group.name: replace(state, revision=revisions.current)})
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.layout import STORE_BACKEND, BlockFormat, GroupLayout
+from yrnode.model.message import Message
 from yrnode.model.text import shorten_names
 
 _UNKNOWN = ""
@@ -38,7 +39,12 @@ def find_key_collisions(name: str, layouts: Mapping[str, GroupLayout]) -> dict[s
 def describe_key_collisions(collisions: Mapping[str, list[str]]) -> str:
     settings = sorted({setting for settings in collisions.values() for setting in settings})
     groups = shorten_names(list(collisions))
-    return f"may load the cached blocks of {groups}, which were computed with another {shorten_names(settings)}"
+    return Message(
+        "may load the cached blocks of {}, which were computed with another {}",
+        "可能加载 {} 的缓存块，而这些块是用不同的 {} 计算的",
+        groups,
+        shorten_names(settings),
+    )
 
 
 def _may_find_blocks(one: GroupLayout, other: GroupLayout) -> bool:

@@ -15,6 +15,7 @@ from yrnode.model.facts import Facts
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.policy.cluster import fences, images
@@ -77,7 +78,12 @@ def _roll_out(status: TargetStatus, plan: RolloutPlan, facts: Facts) -> AcceptRe
         previous,
         seq=(previous.seq + 1) % END,
         requested_by=facts.node_name,
-        reason=f"rollout of {name_revision(current)}, because node {facts.node_name} rejoined",
+        reason=Message(
+            "rollout of {0}, because node {1} rejoined",
+            "节点 {1} 重新加入，上线{0}",
+            name_revision(current),
+            facts.node_name,
+        ),
         requested_at=facts.to_node_time(facts.now).wall,
         restart=None,
         rollout=RolloutRequest(current, attempt, tuple(plan.joined)),

@@ -15,13 +15,15 @@ from yrnode.model.derived import derive_once
 from yrnode.model.facts import Facts
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.limits import END
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutRequest
+from yrnode.model.terms import name_operation
 from yrnode.policy.cluster import operator_requests, writes
 from yrnode.policy.cluster.protocol import describe_mismatch
 from yrnode.policy.components.phase import describe_unready_nodes
 from yrnode.policy.ranks.rank_faults import list_rank_faults
 
-_NO_SUBSTITUTE = "no other group serves any more"
+_NO_SUBSTITUTE = Message("no other group serves any more", "已没有其他组在提供服务")
 
 
 def is_serving(name: str, facts: Facts) -> bool:
@@ -108,6 +110,6 @@ def _may_withdraw(name: str, facts: Facts) -> bool:
 
 def _withdraw(name: str, kind: str, rollout: RolloutRequest | None, facts: Facts) -> PublishRequest:
     request = facts.operator_requests[name]
-    reason = f"{kind} withdrawn: {_NO_SUBSTITUTE}"
+    reason = Message("{} withdrawn: {}", "{}已撤回：{}", name_operation(kind), _NO_SUBSTITUTE)
     request = replace(request, seq=(request.seq + 1) % END, reason=reason, restart=None, rollout=rollout)
     return writes.publish_request(name, request, facts.cluster)

@@ -21,7 +21,9 @@ from yrnode.model.escalation import Escalation, EscalationLevel, EscalationStep,
 from yrnode.model.event import EventType
 from yrnode.model.facts import Facts
 from yrnode.model.layout import CACHE_GROUP, ROUTER
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
+from yrnode.model.text import join_names
 from yrnode.policy.cluster.operator_requests import get_group_record, is_paused
 from yrnode.policy.components import routers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
@@ -34,8 +36,8 @@ CLIENT_WINDOW_S = 60.0
 """A rank reports a success for 20 to 35 s, and may take a test for a client."""
 RANK_RULES_S = 90.0
 """The checks of a rank that answers with errors restart it within this time, or not at all."""
-FAILURE = "requests through the router fail"
-TRANSFER_DETAIL = "KV transfer from"
+FAILURE = Message("requests through the router fail", "经路由的请求失败")
+TRANSFER_DETAIL = Message("KV transfer from", "KV 传输来自")
 """In the result of a test request that a decode rank has failed.
 
 It is part of the stored format and must not be reworded: other nodes write it and compare it, also during an upgrade.
@@ -109,7 +111,9 @@ def _record_success(facts: Facts, is_queued: bool) -> Change:
     escalation = _end_failure(old if is_queued else replace(old, passed_with=passed_with))
     if not old.steps or old.is_exhausted or _is_pending(old.steps[-1], facts):
         return Change(escalation)
-    cause = Cause(Reason.RECOVERED, f"requests succeed after {_describe_step(old.steps[-1])}")
+    cause = Cause(
+        Reason.RECOVERED, Message("requests succeed after {}", "{} 后请求已恢复", _describe_step(old.steps[-1]))
+    )
     return Change(replace(escalation, helped=old.steps[-1].remedy), (EventType.REMEDY_HELPED, cause))
 
 
@@ -195,9 +199,13 @@ def _take_step(level: EscalationLevel, groups: tuple[str, ...], facts: Facts) ->
     is_router = level is EscalationLevel.ROUTER
     instance = facts.components[ROUTER].instance if is_router else ""
     step = EscalationStep(level, Cause(Reason.SERVICE_FAILED, ""), routes.get_generations(groups, facts), instance)
-    text = f"step {len(escalation.steps) + 1} is {_describe_step(step)}"
-    cause = Cause(Reason.SERVICE_FAILED, f"{FAILURE}; {text}", escalation.detail)
-    own = replace(cause, message=f"is suspected, because {FAILURE}; {text}", component=ROUTER)
+    text = Message("step {} is {}", "第 {} 步：{}", len(escalation.steps) + 1, _describe_step(step))
+    cause = Cause(Reason.SERVICE_FAILED, Message("{}; {}", "{}；{}", FAILURE, text), escalation.detail)
+    own = replace(
+        cause,
+        message=Message("is suspected, because {}; {}", "可能是故障源：{}；{}", FAILURE, text),
+        component=ROUTER,
+    )
     steps = (*escalation.steps, replace(step, cause=own if is_router else cause))
     began_at = escalation.began_at if escalation.steps else _get_wall_time(facts)
     return Change(replace(escalation, steps=steps, began_at=began_at), (EventType.REMEDY_STARTED, cause))
@@ -231,20 +239,24 @@ def _find_obstacle(model: tuple[str, ...], facts: Facts) -> str:
     check = _get_check(facts)
     targets = (ROUTER, *facts.router_layout.groups, CACHE_GROUP)
     if escalation.is_exhausted:
-        return "no remedy has helped"
+        return Message("no remedy has helped", "所有修复措施均无效")
     if check is None or not check.triggers_restart:
-        return "router.completion only observes"
+        return Message("router.completion only observes", "router.completion 仅观察")
     if facts.settings.only_exits:
-        return "restarts.only_exits is on"
+        return Message("restarts.only_exits is on", "已开启 restarts.only_exits")
     if any(is_paused(name, facts) for name in targets):
-        return "healing is paused"
+        return Message("healing is paused", "自愈已暂停")
     if _is_cut_off_from_ranks(facts):
-        return "the router cannot connect to the ranks"
+        return Message("the router cannot connect to the ranks", "路由无法连接 rank")
     if not _get_revisions(model, facts).items() <= escalation.passed_with.items():
-        return "the test has never passed with this revision"
+        return Message("the test has never passed with this revision", "该测试在此修订版本上从未通过")
     # The clock may have been set back.
     is_recent = escalation.began_at and abs(_get_wall_time(facts) - escalation.began_at) < MIN_INTERVAL_S
-    return "remedies were tried less than an hour ago" if is_recent and not escalation.steps else ""
+    return (
+        Message("remedies were tried less than an hour ago", "一小时内已尝试过修复")
+        if is_recent and not escalation.steps
+        else ""
+    )
 
 
 def _is_cut_off_from_ranks(facts: Facts) -> bool:
@@ -259,15 +271,21 @@ def describe_failure(facts: Facts) -> Cause:
     escalation = facts.escalation
     obstacle = _find_obstacle(_find_tested_model(facts), facts)
     steps = [_describe_step(step) for step in escalation.steps]
-    state = obstacle or (f"step {len(steps)} is {steps.pop()}" if steps else "no remedy is due yet")
-    tried = f" (tried: {', '.join(steps)})" if steps else ""
+    state = obstacle or (
+        Message("step {} is {}", "第 {} 步：{}", len(steps), steps.pop())
+        if steps
+        else Message("no remedy is due yet", "尚未到修复时机")
+    )
+    tried = Message(" (tried: {})", "（已尝试：{}）", join_names(steps)) if steps else ""
     return Cause(
-        Reason.NO_REMEDY if obstacle else Reason.SERVICE_FAILED, f"{FAILURE}; {state}{tried}", escalation.detail
+        Reason.NO_REMEDY if obstacle else Reason.SERVICE_FAILED,
+        Message("{}; {}{}", "{}；{}{}", FAILURE, state, tried),
+        escalation.detail,
     )
 
 
 def _describe_step(step: EscalationStep) -> str:
-    return f"a restart of {' and '.join(step.generations) or ROUTER}"
+    return Message("a restart of {}", "重启 {}", " and ".join(step.generations) or ROUTER)
 
 
 def _find_tested_model(facts: Facts) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from itertools import chain
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import Facts
 from yrnode.model.grouping import group_pairs
+from yrnode.model.message import Message
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding
@@ -164,9 +165,9 @@ def _choose_reason(symptom: AttemptSymptom) -> Reason:
 
 
 def _describe_symptom(symptom: AttemptSymptom) -> str:
-    detail = f"{symptom.description}; last request {symptom.request.record.id}"
+    detail = Message("{}; last request {}", "{}；最近的请求：{}", symptom.description, symptom.request.record.id)
     if symptom.accepted_by:
-        detail += f", accepted by {symptom.accepted_by}"
+        detail += Message(", accepted by {}", "，{} 已接受该请求", symptom.accepted_by)
     if symptom.attempt.status == NOT_FOUND:
-        detail += "; another server may listen on the rank's port"
+        detail += Message("; another server may listen on the rank's port", "；该 rank 的端口可能被其他服务监听")
     return detail

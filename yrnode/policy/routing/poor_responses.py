@@ -12,8 +12,9 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from itertools import chain, product
 
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.cause import Cause, Reason, Variant
 from yrnode.model.grouping import group_pairs
+from yrnode.model.message import Message, join_messages
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding, get_generation
 from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, MIN_SPAN_S, SampledRequest, thin_out
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
@@ -143,9 +144,11 @@ class PoorResponseFinder:
                 verdict.is_suspected = False
                 verdict.difference = difference
                 verdict.lost_hits = lost_hits if difference.flaw.is_slowness else None
-                baseline = f"on {next(iter(equals)) if len(equals) == 1 else 'the others'}"
-                verdict.detail = "; ".join(
-                    each.describe(baseline) for each in (verdict.lost_hits, difference) if each
+                baseline = Message(
+                    "on {}", "{} 上", next(iter(equals)) if len(equals) == 1 else Message("the others", "其他副本")
+                )
+                verdict.detail = join_messages(
+                    "; ", (each.describe(baseline) for each in (verdict.lost_hits, difference) if each)
                 )
                 verdict.since = now
                 return
@@ -249,9 +252,13 @@ def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFind
         first, flaw = subjects[0]
         # Shorter responses may be the right ones.
         avoided = tuple(name for name, each in subjects if each is not Flaw.SHORTER)
-        place = "" if first == group else f" at {first}"
-        reaction = ", so the relay prefers the others" if avoided else ""
+        place = "" if first == group else Message(" at {}", "（{}）", first)
+        reaction = Message(", so the relay prefers the others", "，中继将优先使用其他副本") if avoided else ""
         reason = Reason.SLOW_REPLICA if is_slow else Reason.POOR_RESPONSES
-        explanation = f" because it has {Flaw.HITS.value}" if verdicts[first].lost_hits else ""
-        cause = Cause(reason, f"has {flaw.value}{place}{explanation}{reaction}", verdicts[first].detail, group)
+        explanation = (
+            Message(" because it has {}", "，原因是{}", Flaw.HITS.value) if verdicts[first].lost_hits else ""
+        )
+        variant = Variant.LOST_HITS if is_slow and (flaw is Flaw.HITS or verdicts[first].lost_hits) else None
+        message = Message("has {}{}{}{}", "{}{}{}{}", flaw.value, place, explanation, reaction)
+        cause = Cause(reason, message, verdicts[first].detail, group, variant=variant)
         yield ReplicaFinding(group, cause, avoided)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from yrnode.model.message import Message
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.protocol.error_kinds import ERROR_KINDS, MEDIA_DOWNLOAD, UNKNOWN_PATH
 from yrnode.relay.protocol.outcome import AttemptOutcome
@@ -64,7 +65,11 @@ def describe_error(attempt: AttemptRecord) -> str:
     kind = ERROR_KINDS.get(attempt.error)
     # The error event of a stream follows status 200.
     status = max(attempt.status, _SERVER_ERROR if attempt.outcome == RANK_ERROR else 0)
-    return f"status {status}: {kind.description}" if kind else f"status {status}"
+    return (
+        Message("status {}: {}", "状态码 {}：{}", status, kind.description)
+        if kind
+        else Message("status {}", "状态码 {}", status)
+    )
 
 
 def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:

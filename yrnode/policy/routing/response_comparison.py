@@ -19,7 +19,7 @@ from enum import Enum
 from itertools import islice, pairwise
 from statistics import mean, median
 
-from yrnode.model.cause import LOST_HITS
+from yrnode.model.message import Message
 from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
 from yrnode.policy.routing import like_requests
 from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
@@ -47,13 +47,13 @@ _INTERRUPTED = ("reset", "stuck", "undelivered", "idle_timeout", "gateway_timeou
 class Flaw(Enum):
     """How responses are worse. Each value completes "the replica has"."""
 
-    EMPTY = "empty responses"
-    TRUNCATED = "truncated responses"
-    SHORTER = "much shorter responses"
-    HITS = LOST_HITS
-    TTFT = "a slow first token (TTFT)"
-    TPOT = "slow tokens (TPOT)"
-    DURATION = "slow non-streamed responses"
+    EMPTY = Message("empty responses", "返回空响应")
+    TRUNCATED = Message("truncated responses", "响应被截断")
+    SHORTER = Message("much shorter responses", "响应明显偏短")
+    HITS = Message("lost its prefix cache hits", "前缀缓存不再命中")
+    TTFT = Message("a slow first token (TTFT)", "首 token 时延（TTFT）偏高")
+    TPOT = Message("slow tokens (TPOT)", "token 间隔（TPOT）偏高")
+    DURATION = Message("slow non-streamed responses", "非流式响应缓慢")
 
     @property
     def is_slowness(self) -> bool:
@@ -61,7 +61,14 @@ class Flaw(Enum):
 
     def describe_figures(self, own: float, reference: float, reference_name: str) -> str:
         measure = _MEASURES[self]
-        return f"{measure.label} {measure.format(own)}, but {measure.format(reference)} {reference_name}"
+        return Message(
+            "{0} {1}, but {2} {3}",
+            "{0} {1}，而 {3}为 {2}",
+            measure.label,
+            measure.format(own),
+            measure.format(reference),
+            reference_name,
+        )
 
 
 @dataclass(frozen=True)
@@ -86,7 +93,13 @@ class Difference:
     def describe(self, reference_name: str) -> str:
         """Return the figures. `reference_name` is a phrase such as "on replica-a" or "before the rollout"."""
         figures = self.flaw.describe_figures(self.own, self.reference, reference_name)
-        return f"{figures} ({self.worse} of {self.pairs} comparable requests)"
+        return Message(
+            "{0} ({1} of {2} comparable requests)",
+            "{0}（{2} 个可比请求中的 {1} 个）",
+            figures,
+            self.worse,
+            self.pairs,
+        )
 
 
 def compare_responses(
@@ -312,7 +325,7 @@ def _read_truncation(work: Work) -> float | None:
 
 
 def _format_seconds(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+    return Message("{:.1f} s", "{:.1f} 秒", seconds) if seconds >= 1 else f"{1000 * seconds:.0f} ms"
 
 
 _format_share = "{:.0%}".format
@@ -320,7 +333,9 @@ _MEASURES = {
     Flaw.EMPTY: _Measure("empty:", _format_share, _read_emptiness, like_requests.has_like_limit, 2),
     Flaw.TRUNCATED: _Measure("truncated:", _format_share, _read_truncation, like_requests.has_like_prompt, 2),
     Flaw.SHORTER: _Measure("length", "{:.0f} tokens".format, _read_length, like_requests.has_like_limit, 1),
-    Flaw.HITS: _Measure("hit rate", _format_share, _read_hit_rate, like_requests.has_like_prompt, 3),
+    Flaw.HITS: _Measure(
+        Message("hit rate", "命中率"), _format_share, _read_hit_rate, like_requests.has_like_prompt, 3
+    ),
     Flaw.TTFT: _Measure("TTFT", _format_seconds, _read_ttft, like_requests.has_like_prefill, 7, MIN_DIFFERENCE_S),
     Flaw.TPOT: _Measure(
         "TPOT", _format_seconds, _read_tpot, like_requests.has_like_neighbors, 7, MIN_TOKEN_DIFFERENCE_S

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from yrnode.model.message import Message
 from yrnode.policy.routing.like_requests import Work
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.policy.routing.rejections import Rejection, describe_error
@@ -19,7 +20,10 @@ STALL_FACTOR = 10.0
 """A silent stream has stalled only if a like prompt has got its first token this many times as fast."""
 OVERTAKEN_AFTER_S = 5.0
 """The order of two requests within this time shows nothing, because each has to be tokenized first."""
-STALLED = "a stream got no event, although the rank has answered later requests"
+STALLED = Message(
+    "a stream got no event, although the rank has answered later requests",
+    "有一个流未收到任何事件，而该 rank 已响应了更晚的请求",
+)
 
 _NO_FAULTS = {
     *(AttemptOutcome.UNAVAILABLE, AttemptOutcome.BUSY, AttemptOutcome.PREEMPTED),  # a lack of room

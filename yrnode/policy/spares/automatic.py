@@ -13,12 +13,13 @@ from dataclasses import dataclass
 
 from yrnode.model.action import WriteReplacements
 from yrnode.model.facts import Connection, Facts, NodeAbsence
+from yrnode.model.message import Message
 from yrnode.model.replacement import REPLACEMENTS
 from yrnode.policy.cluster import images, operator_requests, protocol, writes
 from yrnode.policy.components.routers import find_node_stop
 from yrnode.policy.spares import conditions
 
-STOPPED_SPARE = "it is stopped by an operator"
+STOPPED_SPARE = Message("it is stopped by an operator", "已被手动停止")
 MAX_LOST_SHARE = 0.25
 """If more than one node and more than this share are lost, the likely cause is a switch or the power."""
 
@@ -96,17 +97,24 @@ def find_image_conflict(spare: str, old: str, facts: Facts) -> str:
     report = facts.cluster.nodes[spare].health.revisions
     for group in conditions.list_groups(old, facts):
         if node := next(images.list_conflicts(report, old, group, facts), ""):
-            return f"{spare} has a different image than {node}; run yrnode deploy"
+            return Message(
+                "{} has a different image than {}; run yrnode deploy",
+                "{} 的镜像与 {} 不同；请运行 yrnode deploy",
+                spare,
+                node,
+            )
     return ""
 
 
 def _find_general_obstacle(absent: list[str], available: list[str], facts: Facts) -> str:
     lost = [node for node in absent if not _find_planned_work(node, facts)]
     if not facts.revisions.spares.is_automatic:
-        return "spares.automatic is false"
+        return Message("spares.automatic is false", "spares.automatic 为 false")
     if len(lost) > max(1, MAX_LOST_SHARE * len(list_active_nodes(facts))):
-        return f"{len(lost)} nodes are lost at the same time"
-    return conditions.find_cluster_obstacle(facts) or ("" if available else "no spare is available")
+        return Message("{} nodes are lost at the same time", "{} 个节点同时丢失", len(lost))
+    return conditions.find_cluster_obstacle(facts) or (
+        "" if available else Message("no spare is available", "没有可用的备用节点")
+    )
 
 
 def _find_planned_work(node: str, facts: Facts) -> str:
@@ -114,13 +122,13 @@ def _find_planned_work(node: str, facts: Facts) -> str:
     if node in facts.deploy_stops:
         # The deployment has also caused the shutdown of its old container.
         if not operator_requests.is_abandoned(node, facts):
-            return "yrnode deploy is replacing its container"
+            return Message("yrnode deploy is replacing its container", "yrnode deploy 正在替换其容器")
     elif find_node_stop(node, facts):
-        return "it was drained or stopped by an operator"
+        return Message("it was drained or stopped by an operator", "已被手动清空或停止")
     elif node in facts.cluster.shutdowns:
-        return "it was shut down gracefully"
+        return Message("it was shut down gracefully", "已正常关停")
     if groups and all(operator_requests.is_stopped(name, facts) for name in groups):
-        return f"{groups[0]} is stopped"
+        return Message("{} is stopped", "{} 已停止", groups[0])
     return ""
 
 
@@ -129,13 +137,17 @@ def _find_own_obstacle(old: str, facts: Facts) -> str:
     if obstacle := _find_planned_work(old, facts) or conditions.find_node_obstacle(old, facts):
         return obstacle
     if connection is Connection.ACCEPTED:
-        return "its components still accept connections"
+        return Message("its components still accept connections", "其组件仍可连接")
     if connection is Connection.UNKNOWN:
-        return "its ports have not been probed yet"
+        return Message("its ports have not been probed yet", "尚未探测其端口")
     for name in conditions.list_groups(old, facts):
         record = operator_requests.get_group_record(name, facts)
         if record is not None and old in record.recovery.vacated_nodes:
-            return f"{name} serves without it, and would have to restart"
+            return Message(
+                "{} serves without it, and would have to restart",
+                "{} 在缺少它的情况下仍在提供服务，替换将导致重启",
+                name,
+            )
     return ""
 
 

@@ -9,6 +9,7 @@ from yrnode.model.conditions import Condition, KeyUnchanged, NoLaterRequest
 from yrnode.model.facts import Facts
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.message import Message
 from yrnode.model.replacement import REPLACEMENTS, Replacement
 from yrnode.model.revision import get_number, name_revision
 from yrnode.policy.cluster import operator_requests, replacements, writes
@@ -38,7 +39,11 @@ def find_cluster_obstacle(facts: Facts) -> str:
         return "this node is still reading a change; retry in a few seconds"
     history = revisions.replacements.history
     if len(history) >= MAX_HISTORY and any(history[0] in each.replacements for each in revisions.rendered.values()):
-        return f"{MAX_HISTORY} replacements are in effect; list the current nodes in the file, and roll it out"
+        return Message(
+            "{} replacements are in effect; list the current nodes in the file, and roll it out",
+            "已有 {} 条替换记录生效；请在文件中列出当前节点并上线",
+            MAX_HISTORY,
+        )
     return ""
 
 
@@ -47,19 +52,19 @@ def find_spare_obstacle(spare: str, facts: Facts, *, ignores_check: bool = False
     revisions = facts.revisions
     node = facts.cluster.nodes.get(spare)
     if not facts.cluster_synced:
-        return "no node is replaced while etcd is unreachable"
+        return Message("no node is replaced while etcd is unreachable", "etcd 不可达期间不替换节点")
     if node is None:
-        return "it is absent"
+        return Message("it is absent", "该节点离线")
     report = node.health.revisions
     if roles := [*list_groups(spare, facts), *report.components]:
-        return f"it runs {roles[0]} until that is rolled out"
+        return Message("it runs {} until that is rolled out", "在上线之前仍运行 {}", roles[0])
     if not report.current or report.replacements != revisions.replacements.count:
-        return "it is still starting, or stopping its components"
+        return Message("it is still starting, or stopping its components", "仍在启动或停止其组件")
     if problem := revisions.describe_wrong_image(report.image):
-        return f"it {problem}; run yrnode deploy"
+        return Message("it {}; run yrnode deploy", "该节点{}；请运行 yrnode deploy", problem)
     check = revisions.check if spare == facts.node_name else report.check
     if check.revision == revisions.current and check.problem and (check.is_unusable or not ignores_check):
-        return f"it rejects {name_revision(check.revision)}: {check.problem}"
+        return Message("it rejects {}: {}", "{} 未通过其校验：{}", name_revision(check.revision), check.problem)
     return ""
 
 
@@ -67,15 +72,18 @@ def find_node_obstacle(old: str, facts: Facts) -> str:
     """Return why the roles of the node cannot move now, or an empty string."""
     targets = (operator_requests.ALL_TARGETS, *list_groups(old, facts), *list_components(old, facts))
     if paused := next((name for name in targets if operator_requests.is_paused(name, facts)), ""):
-        return f"{paused} is paused"
+        return Message("{} is paused", "{} 已暂停", paused)
     members = facts.names.component_nodes.get(ETCD_COMPONENT, ())
     if members == (old,):
-        return "it has the only etcd member; list three nodes in etcd.nodes first"
+        return Message(
+            "it has the only etcd member; list three nodes in etcd.nodes first",
+            "唯一的 etcd 成员在该节点上；请先在 etcd.nodes 中列出三个节点",
+        )
     if old in members and old in facts.cluster.nodes:
         reports = list_component_rollouts(ETCD_COMPONENT, facts)
         ready = [node for node, report in reports.items() if node != old and report.state is ComponentState.READY]
         if 2 * len(ready) <= len(members):
-            return "etcd would have no quorum without its member"
+            return Message("etcd would have no quorum without its member", "缺少其成员后 etcd 将达不到法定人数")
     return ""
 
 

@@ -9,7 +9,8 @@ from collections.abc import Callable, Collection
 from enum import Enum
 from functools import partial
 
-from yrnode.model.cause import SURVIVES_KILL, Cause, Reason
+from yrnode.model.cause import Cause, Reason, Variant
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_token, process_table
 from yrnode.process.cleanup import directory_users, orphans, ports, shared_memory, stale_files
@@ -22,7 +23,7 @@ log = logging.getLogger("yrnode.node")
 
 UNLISTED_GRACE_S = 20.0
 """The time between SIGTERM and SIGKILL for components that are no longer in the cluster file."""
-_ADVICE = "the start then continues by itself"
+_ADVICE = Message("the start then continues by itself", "之后启动将自动继续")
 
 
 class LeftoverKind(str, Enum):
@@ -45,8 +46,8 @@ async def clean_up_component(
     caller tries again. `components`: those of this node. Others were started from an earlier cluster file, and are
     ended.
     """
-    if problem := await _end_earlier_instances(spec, owner, components, count_removed):
-        return Cause(Reason.LEFTOVERS, problem)
+    if cause := await _end_earlier_instances(spec, owner, components, count_removed):
+        return cause
     if problem := await _find_port_conflict(spec):
         return Cause(Reason.PORT_IN_USE, problem)
     if problem := await _remove_stale_files(spec, count_removed):
@@ -90,8 +91,8 @@ def remove_instance_leftovers(instance: Instance, owner: InstanceOwner, count_re
 
 async def _end_earlier_instances(
     spec: ComponentSpec, owner: InstanceOwner, components: Collection[str], count_removed: CountRemoved
-) -> str:
-    """Returns an empty string, or why the component cannot start. So do the functions below."""
+) -> Cause | None:
+    """Returns why the component cannot start, if there is a reason. The functions below return that as a text."""
     prefix = orphans.build_mark_prefix(owner.name, spec.name)
     state_dir = owner.state_dir
     listed_ticks = process_table.read_ticks()
@@ -99,17 +100,28 @@ async def _end_earlier_instances(
     running = set(map(orphans.get_marked_component, marks))
     if spec.name not in running and (not components or running <= set(components)):
         # The usual case, for which all processes are read only once: on a large host that takes long.
-        return ""
+        return None
     remaining = await end_marked_processes(spec, owner, count_removed)
     if components:
         find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components, listed_ticks)
         remaining += await _end_processes(find_unlisted, UNLISTED_GRACE_S, count_removed)
     if remaining:
-        return f"{_join(remaining)} of a previous instance {SURVIVES_KILL}; the start waits for it to exit"
+        message = Message(
+            "{} of a previous instance did not exit after SIGKILL; the start waits for it to exit",
+            "上一个实例的 {} 在 SIGKILL 后仍未退出；启动正在等待其退出",
+            _join(remaining),
+        )
+        return Cause(Reason.LEFTOVERS, message, variant=Variant.SURVIVOR)
     uncertain = await asyncio.to_thread(orphans.find_uncertain_processes, prefix, state_dir, spec.log_file)
     if uncertain:
-        return f"{_join(uncertain)} may belong to a previous instance, which cannot be proven; kill it, {_ADVICE}"
-    return ""
+        message = Message(
+            "{} may belong to a previous instance, which cannot be proven; kill it, {}",
+            "{} 可能属于上一个实例，但无法确认；请将其终止，{}",
+            _join(uncertain),
+            _ADVICE,
+        )
+        return Cause(Reason.LEFTOVERS, message)
+    return None
 
 
 async def _end_processes(find: FindProcesses, grace_s: float, count_removed: CountRemoved) -> list[ProcessInfo]:
@@ -126,8 +138,20 @@ def _join(processes: list[ProcessInfo]) -> str:
 async def _find_port_conflict(spec: ComponentSpec) -> str:
     for need in spec.required_ports:
         if conflict := await ports.wait_for_port(need.host, need.port):
-            advice = f"the start continues when it is free; {conflict.format_advice(need.purpose)}"
-            return f"port {need.host}:{need.port} ({need.purpose}) {conflict}; {advice}"
+            advice = Message(
+                "the start continues when it is free; {}",
+                "端口释放后启动将继续；{}",
+                conflict.format_advice(need.purpose),
+            )
+            return Message(
+                "port {}:{} ({}) {}; {}",
+                "端口 {}:{}（{}）{}；{}",
+                need.host,
+                need.port,
+                need.purpose,
+                conflict,
+                advice,
+            )
     return ""
 
 
@@ -138,8 +162,14 @@ async def _remove_stale_files(spec: ComponentSpec, count_removed: CountRemoved) 
         if spec.api_socket is not None and await asyncio.to_thread(spec.api_socket.is_socket):
             paths += (spec.api_socket,)
         if user := await asyncio.to_thread(directory_users.find_directory_user, *paths):
-            return f"{user}; kill it, {_ADVICE}"
+            return Message("{}; kill it, {}", "{}；请将其终止，{}", user, _ADVICE)
         count_removed(LeftoverKind.FILE, await asyncio.to_thread(stale_files.remove_stale_files, paths))
     except OSError as e:
-        return f"cannot remove {e.filename} of a previous instance: {e.strerror}; remove it, {_ADVICE}"
+        return Message(
+            "cannot remove {} of a previous instance: {}; remove it, {}",
+            "无法删除上一个实例的 {}：{}；请手动删除，{}",
+            e.filename,
+            e.strerror,
+            _ADVICE,
+        )
     return ""

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import psutil
 
+from yrnode.model.message import Message
 from yrnode.process.paths import read_text
 from yrnode.process.process_table import describe_process
 
@@ -35,8 +36,14 @@ class PortHolder:
 
     def __str__(self) -> str:
         if self.is_closed:
-            return f"a closed connection to {self.peer}, which the kernel keeps for about a minute"
-        return describe_process(self.pid) + (f" for its connection to {self.peer}" if self.peer else "")
+            return Message(
+                "a closed connection to {}, which the kernel keeps for about a minute",
+                "到 {} 的已关闭连接（内核会保留约 1 分钟）",
+                self.peer,
+            )
+        return describe_process(self.pid) + (
+            Message(" for its connection to {}", "（用于到 {} 的连接）", self.peer) if self.peer else ""
+        )
 
 
 @dataclass(frozen=True)
@@ -54,10 +61,14 @@ class PortConflict:
     def format_advice(self, key: str) -> str:
         """Return how to resolve the conflict. `key`: where the cluster file sets the port."""
         if not self.in_use:
-            return f"change {key}"
+            return Message("change {}", "请修改 {}", key)
         if self.holder.peer:
-            return f"to keep clients off this port, add {self.port} to the sysctl net.ipv4.ip_local_reserved_ports"
-        return f"stop that process, or change {key}"
+            return Message(
+                "to keep clients off this port, add {} to the sysctl net.ipv4.ip_local_reserved_ports",
+                "为避免客户端占用该端口，请将 {} 加入 sysctl net.ipv4.ip_local_reserved_ports",
+                self.port,
+            )
+        return Message("stop that process, or change {}", "请停止该进程，或修改 {}", key)
 
     @property
     def in_use(self) -> bool:
@@ -70,8 +81,8 @@ class PortConflict:
     def __str__(self) -> str:
         """Describe the conflict as a predicate: "is in use by pid 4711 (python3 server.py)"."""
         if self.in_use:
-            return f"is in use by {self.holder}"
-        return f"cannot be used: {self.error.strerror or self.error}"
+            return Message("is in use by {}", "被 {} 占用", self.holder)
+        return Message("cannot be used: {}", "无法使用：{}", self.error.strerror or self.error)
 
 
 def find_port_conflict(host: str, port: int) -> PortConflict | None:

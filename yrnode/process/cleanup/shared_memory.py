@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from yrnode.model.cause import LEFT_BY_DEAD_RANKS
+from yrnode.model.message import Message
 from yrnode.model.units import MB
 from yrnode.process import json_file, process_table
 from yrnode.process.log_rotation import get_used_bytes
@@ -86,8 +86,14 @@ def describe_unused_memory(total_bytes: int) -> str:
         return ""
     largest = sorted(sizes, key=lambda path: (-sizes[path], path))[:_NAMED_FILES]
     names = ", ".join(Path(path).name for path in largest)
-    more = f" and {len(sizes) - len(largest)} more" if len(sizes) > len(largest) else ""
-    return f"{LEFT_BY_DEAD_RANKS} {unused_bytes // MB} MiB that no process here maps: {names}{more}"
+    more = Message(" and {} more", " 及另外 {} 个", len(sizes) - len(largest)) if len(sizes) > len(largest) else ""
+    return Message(
+        "dead ranks have probably left {} MiB that no process here maps: {}{}",
+        "有 {} MiB 未被本机任何进程映射，很可能是已终止的 rank 所遗留：{}{}",
+        unused_bytes // MB,
+        names,
+        more,
+    )
 
 
 def read_memory_users() -> tuple[dict[SharedMemorySegment, int], int]:

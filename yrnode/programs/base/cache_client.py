@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.components import cache_keys
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
@@ -26,7 +27,12 @@ class CacheClientHooks(LifecycleHooks):
             return None
         if state.cache_keys is not None and state.cluster.cache_keys in (None, state.cache_keys):
             return None
-        return Cause(Reason.START, "waiting for the access keys of the cache from etcd", "", self._name)
+        return Cause(
+            Reason.START,
+            Message("waiting for the access keys of the cache from etcd", "正在等待从 etcd 获取缓存的访问密钥"),
+            "",
+            self._name,
+        )
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
         return replace(spec, env={**spec.env, **self._choose_key_variables()})

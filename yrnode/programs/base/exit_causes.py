@@ -6,6 +6,7 @@ import re
 import signal
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.message import Message, remove_auxiliary
 from yrnode.policy.ranks.error_causes import classify_host_problem
 from yrnode.programs.base.program import UnexpectedExit
 
@@ -22,7 +23,11 @@ def list_messages(output: list[str]) -> list[str]:
 def create_exit_cause(ended: UnexpectedExit, detail: str = "", reason: Reason | None = None) -> Cause:
     """Describe an unexpected exit as a cause. `detail`: its last meaningful message."""
     status = ended.status
-    message = str(status) if ended.was_ready else f"did not start: {str(status).removeprefix('was ')}"
+    message = (
+        str(status)
+        if ended.was_ready
+        else Message("did not start: {}", "未能启动：{}", remove_auxiliary(str(status)))
+    )
     is_killed = _is_killed(ended)
     reason = reason or (Reason.START_FAILED if not ended.was_ready else Reason.KILLED if is_killed else Reason.EXITED)
     cause = Cause(reason, message, detail, ended.spec.name, exit_code=status.code, signal=status.signal)

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, not_tested, ok, unknown
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import HttpCheck, classify_connection_error
@@ -46,7 +47,7 @@ class TcpCheck(Check):
         except OSError as e:
             return classify_connection_error(e, url.netloc)
         writer.close()
-        return ok(f"{url.netloc} accepts connections")
+        return ok(Message("{} accepts connections", "{} 可以连接", url.netloc))
 
 
 class UptimeCheck(Check):
@@ -60,5 +61,7 @@ class UptimeCheck(Check):
             self._instance = subject.instance
             self._first_probe_at = self.get_time()
         if subject.is_ready or self.get_time() - self._first_probe_at >= MIN_UPTIME_S:
-            return not_tested("the service has no check; its process runs")
-        return unknown(f"has run for less than {MIN_UPTIME_S:g} s")
+            return not_tested(
+                Message("the service has no check; its process runs", "该服务未配置检查；其进程正在运行")
+            )
+        return unknown(Message("has run for less than {:g} s", "运行不足 {:g} 秒", MIN_UPTIME_S))

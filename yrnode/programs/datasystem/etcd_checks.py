@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, not_tested, ok, unknown, untestable
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.datasystem.ring_checks import blame_peer, choose_peers
@@ -41,27 +42,31 @@ class WorkerRegistrationCheck(Check):
             # Ends before the probe's own timeout, which would count as a failure of the worker.
             result = await run_with_timeout(self._find_worker(keys, address), self.spec.timeout_s * 0.75)
         except StoreError as e:
-            return unknown(f"etcd request failed: {e}")
+            return unknown(Message("etcd request failed: {}", "etcd 请求失败：{}", e))
         except asyncio.TimeoutError:
-            return unknown("etcd does not respond in time")
+            return unknown(Message("etcd does not respond in time", "etcd 响应超时"))
         available_s = self.context.get_etcd_available_s()
         if result.status is not CheckStatus.FAIL or available_s >= self.spec.period_s * self.spec.failure_threshold:
             return result
-        reason = f"not counted, etcd has been available for only {available_s:.0f} s"
-        return replace(result, status=CheckStatus.UNKNOWN, detail=f"{result.detail}; {reason}")
+        reason = Message(
+            "not counted, etcd has been available for only {:.0f} s",
+            "etcd 恢复可用仅 {:.0f} 秒，本次不计",
+            available_s,
+        )
+        return replace(result, status=CheckStatus.UNKNOWN, detail=Message("{}; {}", "{}；{}", result.detail, reason))
 
     async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult:
         key = keys.worker(address)
         found = await self.context.store.get(key)
         if found is None:
-            return fail(f"{key} is missing in etcd")
+            return fail(Message("{} is missing in etcd", "etcd 中缺少 {}", key))
         try:
             state = parse_worker_state(found.value)
         except ValueError as e:
-            return untestable(f"{key} in etcd cannot be decoded: {e}")
+            return untestable(Message("{} in etcd cannot be decoded: {}", "无法解析 etcd 中的 {}：{}", key, e))
         if state == "ready":
-            return ok(f"{key}: ready")
-        return fail(f"{key}: {state!r} instead of ready")
+            return ok(Message("{}: ready", "{}：就绪", key))
+        return fail(Message("{}: {!r} instead of ready", "{}：状态为 {!r}，而非 ready", key, state))
 
 
 class WorkerRingCheck(WorkerRegistrationCheck):
@@ -74,15 +79,20 @@ class WorkerRingCheck(WorkerRegistrationCheck):
         try:
             members = await self._ring.read_members()
         except ValueError as e:
-            return untestable(f"the ring in etcd cannot be decoded: {e}")
+            return untestable(Message("the ring in etcd cannot be decoded: {}", "无法解析 etcd 中的哈希环：{}", e))
         if members is None:
-            return fail("the ring is missing in etcd")
+            return fail(Message("the ring is missing in etcd", "etcd 中缺少哈希环"))
         member = members.get(address)
         if member is not None and member.state == UNKNOWN_STATE:
-            return untestable(f"the state of {address} in the ring cannot be decoded")
+            return untestable(
+                Message("the state of {} in the ring cannot be decoded", "无法解析 {} 在哈希环中的状态", address)
+            )
         if member is not None and member.owns_keys:
-            return ok(f"{address} is in the ring")
-        return fail(f"{address} is not in the ring" + (f": its state is {member.state}" if member else ""))
+            return ok(Message("{} is in the ring", "{} 在哈希环中", address))
+        return fail(
+            Message("{} is not in the ring", "{} 不在哈希环中", address)
+            + (Message(": its state is {}", "：其状态为 {}", member.state) if member else "")
+        )
 
 
 class RingReader:
@@ -140,16 +150,29 @@ class WorkerPeersCheck(SdkCheck):
                     self._suspect = peer
                     return result
         except (StoreError, ValueError) as e:
-            return unknown(f"cannot read the ring: {e}")
-        return ok(f"{len(peers)} other workers in the ring") if peers else not_tested("the ring has no other worker")
+            return unknown(Message("cannot read the ring: {}", "无法读取哈希环：{}", e))
+        return (
+            ok(Message("{} other workers in the ring", "哈希环中另有 {} 个 worker", len(peers)))
+            if peers
+            else not_tested(Message("the ring has no other worker", "哈希环中没有其他 worker"))
+        )
 
     async def _test_peer(self, helper: KvHelper, peer: str, key_suffix: str) -> CheckResult:
         node = self.params["nodes"][peer]
         if not key_suffix:
             if await self.context.store.get(self._keys.worker(peer)):
                 return ok("")
-            problem = f"requests for keys on the worker on {node} ({peer}) fail: it is not registered"
-            return fail(f"{problem}; check that worker and the network to {node}")
+            problem = Message(
+                "requests for keys on the worker on {} ({}) fail: it is not registered",
+                "访问 {} 上 worker（{}）的键失败：该 worker 未注册",
+                node,
+                peer,
+            )
+            return fail(
+                Message(
+                    "{}; check that worker and the network to {}", "{}；请检查该 worker 及到 {} 的网络", problem, node
+                )
+            )
         result = await self.test_key(helper, create_key(), key_suffix)
         if result.status is not CheckStatus.FAIL:
             return result

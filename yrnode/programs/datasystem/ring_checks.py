@@ -9,6 +9,7 @@ from typing import Any
 
 from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, not_tested, ok, unknown, untestable
+from yrnode.model.message import Message, add_remark, join_messages
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.components.coordinators import format_addresses
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -58,12 +59,19 @@ class _QueryCheck(SdkCheck):
         """Return the response of the coordinators, or else the result of the probe."""
         coordinators = self.context.get_shared(Ring).find_coordinators()
         if not coordinators:
-            return unknown("the cache was started without coordinators")
+            return unknown(Message("the cache was started without coordinators", "缓存启动时未使用 Coordinator"))
         ring = {"coordinators": format_addresses(coordinators), "cluster_name": self.params["cluster_name"]}
         answer = await self.send_request(helper, {"call": call, **ring, **arguments})
         if isinstance(answer, dict) and "error" in answer:
-            places = ", ".join(f"{node} ({address})" for node, address in coordinators.items())
-            return fail(f"no response from the coordinator on {places}: {answer['error']}")
+            places = join_messages(", ", (add_remark(node, address) for node, address in coordinators.items()))
+            return fail(
+                Message(
+                    "no response from the coordinator on {}: {}",
+                    "{} 上的 Coordinator 无响应：{}",
+                    places,
+                    answer["error"],
+                )
+            )
         return answer
 
 
@@ -86,7 +94,7 @@ class CoordinatorCheck(_QueryCheck):
         if isinstance(answer, CheckResult):
             return answer
         self._health = answer["health"]
-        return ok(f"the ring has {answer['workers']} workers")
+        return ok(Message("the ring has {} workers", "哈希环中有 {} 个 worker", answer["workers"]))
 
     def _describe_worker(self, query: CheckResult) -> CheckResult | None:
         address = self.params["address"]
@@ -94,15 +102,21 @@ class CoordinatorCheck(_QueryCheck):
             # An SDK that cannot be used must not hold up the start.
             return untestable(query.detail) if query.passes_gate else None
         if self._health == HEALTHY:
-            return ok(f"{address} is in the ring")
-        return fail(f"{address} is {self._health} in the ring" if self._health else f"{address} is not in the ring")
+            return ok(Message("{} is in the ring", "{} 在哈希环中", address))
+        return fail(
+            Message("{} is {} in the ring", "{} 在哈希环中的状态为 {}", address, self._health)
+            if self._health
+            else Message("{} is not in the ring", "{} 不在哈希环中", address)
+        )
 
 
 class RegistrationCheck(Check):
     """Evaluates the last query of `CoordinatorCheck`, so that one query serves both."""
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
-        return self.context.get_shared(Ring).own_state or unknown("no coordinator has responded")
+        return self.context.get_shared(Ring).own_state or unknown(
+            Message("no coordinator has responded", "没有 Coordinator 响应")
+        )
 
     async def close(self) -> None:
         # It must not apply to the next instance.
@@ -135,7 +149,11 @@ class PeersCheck(_QueryCheck):
                 return result
             own_result = await self.test_key(helper, keys[own]) if own in keys else unknown("")
             return blame_peer(self.params["nodes"][peer], peer, own_result)
-        return ok(f"{len(peers)} other workers tested") if peers else not_tested("the ring has no other worker")
+        return (
+            ok(Message("{} other workers tested", "已测试其他 {} 个 worker", len(peers)))
+            if peers
+            else not_tested(Message("the ring has no other worker", "哈希环中没有其他 worker"))
+        )
 
 
 def choose_peers(peers: list[str], suspect: str) -> list[str]:
@@ -147,6 +165,15 @@ def choose_peers(peers: list[str], suspect: str) -> list[str]:
 def blame_peer(node: str, peer: str, own_result: CheckResult) -> CheckResult:
     """Return the result after a key of another worker has failed. `own_result`: for a key of this node's worker."""
     if own_result.status is not CheckStatus.OK:
-        return unknown("the keys of this node's worker fail too")
-    problem = f"requests for keys on the worker on {node} ({peer}) fail"
-    return fail(f"{problem}, those of this node work; check that worker and the network to {node}")
+        return unknown(Message("the keys of this node's worker fail too", "本节点 worker 上的键同样访问失败"))
+    problem = Message(
+        "requests for keys on the worker on {} ({}) fail", "访问 {} 上 worker（{}）的键失败", node, peer
+    )
+    return fail(
+        Message(
+            "{}, those of this node work; check that worker and the network to {}",
+            "{}，本节点的键正常；请检查该 worker 及到 {} 的网络",
+            problem,
+            node,
+        )
+    )

@@ -20,6 +20,7 @@ from typing import IO, Any, cast
 
 from yrnode.model.check_params import WorkerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown, untestable
+from yrnode.model.message import Message
 from yrnode.process.python_command import build_isolated_command
 from yrnode.process.spawn import spawn_process
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -55,7 +56,7 @@ class SdkCheck(Check):
         log = Path(self.params["log"])
         keys = self.context.get_shared(ClientKeys).find_variables()
         if keys is None:
-            return unknown("this node has not received the access keys yet")
+            return unknown(Message("this node has not received the access keys yet", "本节点尚未收到访问密钥"))
         if keys != self._key_variables:
             # A worker that has other keys then fails the check, and restarts with these.
             await self.close()
@@ -66,19 +67,26 @@ class SdkCheck(Check):
                 args = int(self.spec.timeout_s * 1000 * self.request_share), TTL_S, self.params["address"]
                 self._starting = self.lane.submit(KvHelper, python, args, {**self.params["env"], **keys}, log)
             if not await wait_until_done(self._starting, self.spec.timeout_s / 4):
-                return unknown("the SDK helper is still loading")
+                return unknown(Message("the SDK helper is still loading", "SDK 辅助进程仍在加载"))
             started = self._starting
             self._starting = None
             try:
                 self._helper = started.result()
             except OSError as e:
-                return untestable(f"cannot start the SDK helper with {python}: {e.strerror}")
+                return untestable(
+                    Message(
+                        "cannot start the SDK helper with {}: {}",
+                        "无法用 {} 启动 SDK 辅助进程：{}",
+                        python,
+                        e.strerror,
+                    )
+                )
             self.helper_pid = self._helper.pid
         error = await self._helper.wait_until_loaded(self.spec.timeout_s / 2)
         if error is None:
-            return unknown("the SDK helper is still loading")
+            return unknown(Message("the SDK helper is still loading", "SDK 辅助进程仍在加载"))
         if error:
-            return untestable(f"cannot load the SDK: {error}")
+            return untestable(Message("cannot load the SDK: {}", "无法加载 SDK：{}", error))
         return await self.probe_worker(self._helper)
 
     @abstractmethod
@@ -92,15 +100,30 @@ class SdkCheck(Check):
         answer = await self.send_request(helper, {"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
         if isinstance(answer, CheckResult):
             return answer
-        return fail(f"KV: {answer['error']}") if "error" in answer else ok("KV: set and get of a key")
+        return (
+            fail(Message("KV: {}", "KV：{}", answer["error"]))
+            if "error" in answer
+            else ok(Message("KV: set and get of a key", "KV：读写测试成功"))
+        )
 
     async def send_request(self, helper: KvHelper, request: dict[str, Any]) -> dict[str, Any] | CheckResult:
         """Return the helper's answer, or the result of the probe if the SDK could not make the call."""
         answer = await helper.send_request(request)
         if answer is None:
-            return unknown(f"no response from the SDK helper; see {self.params['log']}", no_verdict=1)
+            return unknown(
+                Message(
+                    "no response from the SDK helper; see {}", "SDK 辅助进程无响应；请查看 {}", self.params["log"]
+                ),
+                no_verdict=1,
+            )
         if answer.get("incompatible"):
-            return untestable(f"this version of the SDK does not accept yrnode's call: {answer['error']}")
+            return untestable(
+                Message(
+                    "this version of the SDK does not accept yrnode's call: {}",
+                    "此版本的 SDK 不接受 yrnode 的调用：{}",
+                    answer["error"],
+                )
+            )
         return answer
 
     async def close(self) -> None:
@@ -123,7 +146,7 @@ class WorkerKvCheck(SdkCheck):
         result = await super().probe(subject)
         # Without the SDK, only the ring shows that a start is complete, and it may still list the previous worker.
         if result.passes_gate and not subject.is_ready and not await is_listening(self.params["address"]):
-            return unknown(f"the worker does not listen yet; {result.detail}")
+            return unknown(Message("the worker does not listen yet; {}", "worker 尚未监听；{}", result.detail))
         return result
 
     async def probe_worker(self, helper: KvHelper) -> CheckResult:
@@ -188,7 +211,13 @@ class KvHelper:
             return None
         greeting = self._greeting.result() or {}
         self.usable = bool(greeting.get("hello"))
-        return "" if self.usable else str(greeting.get("error", f"the helper exited; see {self._log}"))
+        return (
+            ""
+            if self.usable
+            else str(
+                greeting.get("error", Message("the helper exited; see {}", "辅助进程已退出；请查看 {}", self._log))
+            )
+        )
 
     async def send_request(self, request: dict[str, Any]) -> dict[str, Any] | None:
         """Return the answer, or None if the helper has exited or printed something else."""

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok, untestable
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 
 _LISTENING = b"00010000"
@@ -25,10 +26,16 @@ class WorkerSocketsCheck(Check):
         try:
             missing = await self.lane.run(self._find_missing, subject.pid or 0)
         except OSError as e:
-            return untestable(f"{e.filename}: {e.strerror}")
+            return untestable(Message("{}: {}", "{}：{}", e.filename, e.strerror))
         if missing is not None:
-            return fail(f"new clients get no shared memory: the socket {missing} was removed")
-        return ok(f"the files of its {len(self._sockets)} sockets exist")
+            return fail(
+                Message(
+                    "new clients get no shared memory: the socket {} was removed",
+                    "新客户端无法获得共享内存：套接字 {} 已被删除",
+                    missing,
+                )
+            )
+        return ok(Message("the files of its {} sockets exist", "{} 个套接字文件均存在", len(self._sockets)))
 
     def _find_missing(self, pid: int) -> Path | None:
         # The kernel's table is long on a busy host, so it is read again only to confirm a failure.

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import EtcdDataState, SavedMembership
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import json_file
 from yrnode.process.cleanup import inventory
@@ -160,14 +161,18 @@ def claim_data_dir(spec: ComponentSpec, owner: str) -> Cause | None:
         return None
     cluster, node = owner.split("/", 1)
     if error := find_other_owner(spec.data_dir, cluster, node) or find_shared_use(spec):
-        return Cause(Reason.CONFIGURATION, f"cannot start: {error}", "", spec.name)
+        return Cause(Reason.CONFIGURATION, Message("cannot start: {}", "无法启动：{}", error), "", spec.name)
     problem = find_unwritable_files(spec.data_dir) or find_lock_holder(spec.data_dir)
     if not problem:
         try:
             write_owner(spec.data_dir, cluster, node)
         except OSError as e:
             problem = f"cannot write {e.filename or spec.data_dir / OWNER_FILE}: {e.strerror}"
-    return Cause(Reason.LEFTOVERS, f"cannot start: {problem}", "", spec.name) if problem else None
+    return (
+        Cause(Reason.LEFTOVERS, Message("cannot start: {}", "无法启动：{}", problem), "", spec.name)
+        if problem
+        else None
+    )
 
 
 def find_unusable_data(scope: inventory.InventoryScope) -> Iterator[Leftover]:

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from yrnode.model.check_params import EtcdParams, QuorumParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
+from yrnode.model.message import Message, join_messages
+from yrnode.model.text import join_names
 from yrnode.model.units import MB
 from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -40,14 +42,22 @@ class EtcdReadCheck(Check):
             await run_with_timeout(self.context.store.get(self.params["key"]), timeout_s)
         except StoreRejected as e:
             # etcd responds and rejects this client. A restart would not change that.
-            return unknown(f"linearizable read: {e}")
+            return unknown(Message("linearizable read: {}", "线性一致读：{}", e))
         except (StoreError, asyncio.TimeoutError) as e:
-            detail = f"linearizable read: {str(e) or 'no response in time'}"
+            detail = Message(
+                "linearizable read: {}", "线性一致读：{}", str(e) or Message("no response in time", "响应超时")
+            )
             client = self.context.member_client
             if url is not None and client is not None and await client.is_responding(url):
-                return unknown(f"no quorum or no leader, but this member responds; {detail}")
+                return unknown(
+                    Message(
+                        "no quorum or no leader, but this member responds; {}",
+                        "未达到法定人数或没有 leader，但本成员有响应；{}",
+                        detail,
+                    )
+                )
             return classify_request_error(e, detail)
-        return ok("linearizable read succeeded")
+        return ok(Message("linearizable read succeeded", "线性一致读成功"))
 
 
 class EtcdQuorumCheck(Check):
@@ -72,7 +82,9 @@ class EtcdQuorumCheck(Check):
         now = time.monotonic()
         self._rejected_since = self._rejected_since or now
         measurements: Measurements = {**result.measurements, "rejected_s": now - self._rejected_since}
-        return replace(result, detail=f"{result.detail}; {rejection}", measurements=measurements)
+        return replace(
+            result, detail=Message("{}; {}", "{}；{}", result.detail, rejection), measurements=measurements
+        )
 
     async def _count_members(self) -> tuple[CheckResult, bool]:
         """Return the result, and whether all members are available and have their votes."""
@@ -81,10 +93,16 @@ class EtcdQuorumCheck(Check):
         others = self.params["others"]
         own = None if client is None else await client.query_peer_port(own_url)
         if client is None or own is None or not own.members:
-            return unknown("this member's peer port does not respond"), False
+            return unknown(Message("this member's peer port does not respond", "本成员的 peer 端口无响应")), False
         voters = [member for member in own.members if not member.is_learner]
         if any(own_url in member.peer_urls for member in own.members if member.is_learner):
-            return fail("is a learner, and gets its vote when it has copied the data", waits=1.0), False
+            return fail(
+                Message(
+                    "is a learner, and gets its vote when it has copied the data",
+                    "当前为 learner，同步完数据后将获得投票权",
+                ),
+                waits=1.0,
+            ), False
         # The only voter may still be listed at an earlier address.
         members = {m.peer_urls[0]: m.label for m in voters if own_url not in m.peer_urls and len(voters) > 1}
         names = {url: node for node, url in others.items()}
@@ -97,15 +115,28 @@ class EtcdQuorumCheck(Check):
                 foreign[port.cluster_id].append(node)
         for cluster_id, nodes in foreign.items():
             if len(nodes) >= get_quorum_size(len(others) + 1):
-                detail = f"member of cluster {own.cluster_id:x}, but {', '.join(nodes)} are in cluster {cluster_id:x}"
+                detail = Message(
+                    "member of cluster {:x}, but {} are in cluster {:x}",
+                    "属于集群 {:x}，而 {} 属于集群 {:x}",
+                    own.cluster_id,
+                    join_names(nodes),
+                    cluster_id,
+                )
                 return fail(detail, foreign_members=float(len(nodes))), False
         available_urls = {url for url, port in ports.items() if port and port.cluster_id == own.cluster_id}
         missing = [name for url, name in names.items() if url in members and url not in available_urls]
         size = 1 + len(members)
-        available = f"{size - len(missing)} of {size} members available"
+        available = Message("{0} of {1} members available", "{1} 个成员中有 {0} 个可用", size - len(missing), size)
         if size - len(missing) < get_quorum_size(size):
-            return fail(f"waits for {', '.join(missing)}: no quorum, {available}", waits=1.0), False
-        return ok(available + (f", missing: {', '.join(missing)}" if missing else "")), not missing
+            return fail(
+                Message(
+                    "waits for {}: no quorum, {}", "正在等待 {}：未达到法定人数，{}", join_names(missing), available
+                ),
+                waits=1.0,
+            ), False
+        return ok(
+            available + (Message(", missing: {}", "，缺少：{}", join_names(missing)) if missing else "")
+        ), not missing
 
 
 class EtcdWriteCheck(Check):
@@ -124,13 +155,18 @@ class EtcdWriteCheck(Check):
                 rejection = str(e)
             stored = await self.context.store.get(key)
         except StoreError as e:
-            return classify_request_error(e, f"write and read: {e}")
+            return classify_request_error(e, Message("write and read: {}", "读写测试：{}", e))
         if rejection:
             # etcd still serves reads and keeps leases, and a restart does not clear the alarm.
-            return unknown(f"linearizable read succeeded, write rejected: {rejection}", passes_gate=True)
+            return unknown(
+                Message(
+                    "linearizable read succeeded, write rejected: {}", "线性一致读成功，写入被拒绝：{}", rejection
+                ),
+                passes_gate=True,
+            )
         if stored is None or stored.value != value:
-            return fail("a read after a write did not return the written value")
-        return ok("write and linearizable read succeeded")
+            return fail(Message("a read after a write did not return the written value", "写入后未读到所写的值"))
+        return ok(Message("write and linearizable read succeeded", "写入和线性一致读成功"))
 
 
 class EtcdAlarmCheck(Check):
@@ -145,20 +181,30 @@ class EtcdAlarmCheck(Check):
         try:
             status = await self.context.store.status()
         except StoreError as e:
-            return unknown(f"cannot read the status: {e}")
+            return unknown(Message("cannot read the status: {}", "无法读取状态：{}", e))
         quota = status.quota or self.params["quota"]
-        size = f"database {status.db_size / MB:.1f} of {quota / MB:.0f} MB"
+        size = Message("database {:.1f} of {:.0f} MB", "数据库 {:.1f} / {:.0f} MB", status.db_size / MB, quota / MB)
         if status.alarms:
-            return fail(f"{format_alarms(status.alarms)}: etcd rejects writes, {size}")
+            return fail(
+                Message("{}: etcd rejects writes, {}", "{}：etcd 拒绝写入，{}", format_alarms(status.alarms), size)
+            )
         if status.db_size >= NEARLY_FULL_RATIO * quota:
-            return fail(f"{size}: etcd will soon reject writes; compact and defragment it")
+            return fail(
+                Message(
+                    "{}: etcd will soon reject writes; compact and defragment it",
+                    "{}：etcd 即将拒绝写入；请执行压缩和碎片整理",
+                    size,
+                )
+            )
         if status.alarms is None:
-            return unknown(f"{size}, cannot read the alarms")
-        return ok(f"no alarm, {size}")
+            return unknown(Message("{}, cannot read the alarms", "{}，无法读取告警", size))
+        return ok(Message("no alarm, {}", "无告警，{}", size))
 
 
 def format_alarms(alarms: Sequence[Alarm]) -> str:
-    return ", ".join(f"alarm {a.kind} on member {a.member:x}" for a in alarms)
+    return join_messages(
+        ", ", (Message("alarm {0} on member {1:x}", "成员 {1:x} 有 {0} 告警", a.kind, a.member) for a in alarms)
+    )
 
 
 def build_alarm_commands(status: Status, etcdctl: str) -> tuple[str, ...]:

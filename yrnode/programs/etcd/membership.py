@@ -34,6 +34,7 @@ from yrnode.model.etcd_member import (
 from yrnode.model.event import EventType
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING, ComponentState
+from yrnode.model.message import Message, join_messages
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.components import etcd_member as policy
 from yrnode.policy.components import etcd_nodes
@@ -151,7 +152,12 @@ class EtcdMembership(LifecycleHooks):
         await asyncio.to_thread(json_file.write_json, self._file, codec.dump_record(known))
         with contextlib.suppress(FileNotFoundError):
             await asyncio.to_thread(etcd_data_dir.set_data_aside, self._data_dir)
-            cause = Cause(Reason.ETCD_MEMBERSHIP, "has data of an earlier membership", "", ETCD_COMPONENT)
+            cause = Cause(
+                Reason.ETCD_MEMBERSHIP,
+                Message("has data of an earlier membership", "留有此前成员身份的数据"),
+                "",
+                ETCD_COMPONENT,
+            )
             self._emit_event(EventType.ETCD_DATA_SET_ASIDE, cause)
         self._is_newcomer = self._was_replaced = False
 
@@ -187,14 +193,18 @@ class EtcdMembership(LifecycleHooks):
                     self._node_state.set_cause(ETCD_COMPONENT, cause)
                     return None
                 if changes == MAX_CHANGES:
-                    message = f"cannot join its cluster: {MAX_CHANGES} changes of the member list had no effect"
+                    message = Message(
+                        "cannot join its cluster: {} changes of the member list had no effect",
+                        "无法加入集群：对成员列表的 {} 次修改均未生效",
+                        MAX_CHANGES,
+                    )
                     return Cause(Reason.ETCD_MEMBERSHIP, message, str(step.cause), ETCD_COMPONENT)
                 try:
                     added_id = await self._change_membership(view, step)
                     changes += 1
                     backoff.reset()
                 except (StoreError, OSError) as e:
-                    message = f"{step.cause.message}; retrying"
+                    message = Message("{}; retrying", "{}；正在重试", step.cause.message)
                     self._report_waiting(replace(step.cause, message=message, detail=str(e)))
                     await asyncio.sleep(backoff.next_s())
         finally:
@@ -317,7 +327,7 @@ class EtcdMembership(LifecycleHooks):
             if node in others and time.monotonic() - since >= LASTING_REJECTION_S
         }
         is_lasting = bool(describe_refusals(self._member_client, lasting))
-        detail = "; ".join(filter(None, (describe_refusals(self._member_client, others), cause.detail)))
+        detail = join_messages("; ", (describe_refusals(self._member_client, others), cause.detail))
         return replace(cause, reason=Reason.ETCD_MEMBERS_REJECTED if is_lasting else cause.reason, detail=detail)
 
     def _report_waiting(self, cause: Cause) -> None:

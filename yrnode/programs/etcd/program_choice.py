@@ -12,6 +12,7 @@ from yrnode.config.layout import NodeDirectories, list_etcd_nodes
 from yrnode.config.programs import list_programs
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.message import Message
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.base.preflight.finding import Executable, Severity
 from yrnode.programs.base.preflight.versions import parse_version
@@ -84,8 +85,18 @@ def check_data(program: str, env: Mapping[str, str], data_dir: Path) -> Cause | 
     if not data_version or can_open_data(version := _read_program_version(program, env), data_version):
         return None
     minor = data_version.removesuffix(".0")
-    message = f"has data of etcd {minor}, which {program} ({version}) cannot open"
-    advice = f"set bin.etcd to the latest etcd {minor}, or install it at that path and run: yrnode restart etcd"
+    message = Message(
+        "has data of etcd {}, which {} ({}) cannot open",
+        "的数据来自 etcd {}，{}（{}）无法打开",
+        minor,
+        program,
+        version,
+    )
+    advice = Message(
+        "set bin.etcd to the latest etcd {}, or install it at that path and run: yrnode restart etcd",
+        "请将 bin.etcd 设为最新的 etcd {}，或将其安装到该路径后执行：yrnode restart etcd",
+        minor,
+    )
     return Cause(Reason.CONFIGURATION, message, advice, ETCD_COMPONENT)
 
 

@@ -8,6 +8,7 @@ from http import HTTPStatus
 from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.layout import ROUTER
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import HttpCheck
@@ -63,9 +64,23 @@ class _RouterHealthCheck(HttpCheck):
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
         lacks_group = self.context.get_shared(RouterContext).lacks_group
         if status == HTTPStatus.SERVICE_UNAVAILABLE and (subject.is_ready or lacks_group()):
-            return ok(f"{url}: HTTP {status}; it runs, but some or all of its backends do not work")
+            return ok(
+                Message(
+                    "{}: HTTP {}; it runs, but some or all of its backends do not work",
+                    "{}：HTTP {}；正在运行，但部分或全部后端不可用",
+                    url,
+                    status,
+                )
+            )
         if status == HTTPStatus.UNAUTHORIZED and "headers" in self.params:
-            return fail(f"{url}: HTTP {status}; set router.env.OPENAI_API_KEY to a key that the router accepts")
+            return fail(
+                Message(
+                    "{}: HTTP {}; set router.env.OPENAI_API_KEY to a key that the router accepts",
+                    "{}：HTTP {}；请将 router.env.OPENAI_API_KEY 设为路由接受的密钥",
+                    url,
+                    status,
+                )
+            )
         return super().evaluate_status(url, status, subject)
 
 

@@ -18,6 +18,7 @@ from yrnode.config.routed_groups import list_answering_groups
 from yrnode.config.router import Router
 from yrnode.model.check_params import KeyParams
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -88,11 +89,15 @@ class ProxyKeysCheck(Check):
             try:
                 status, _ = await send_request(self.context.http, "GET", url, allow_redirects=False)
             except aiohttp.ClientError as e:
-                return not_tested(f"it does not respond: {describe_request_error(e)}")
+                return not_tested(Message("it does not respond: {}", "无响应：{}", describe_request_error(e)))
             self._has_passed = status == HTTPStatus.UNAUTHORIZED
         if self._has_passed:
-            return ok("its own port requires an API key")
+            return ok(Message("its own port requires an API key", "其自身端口要求 API 密钥"))
         return fail(
-            "its own port accepts requests without an API key; let a wrapper in bin.python keep PYTHONPATH, and "
-            "run: yrnode restart router"
+            Message(
+                "its own port accepts requests without an API key; let a wrapper in bin.python keep "
+                "PYTHONPATH, and run: yrnode restart router",
+                "其自身端口接受不带 API 密钥的请求；"
+                "请让 bin.python 的包装脚本保留 PYTHONPATH，然后执行：yrnode restart router",
+            )
         )

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from yrnode.model.check_params import RelayParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
@@ -84,10 +85,12 @@ class RelayHealthCheck(Check):
         try:
             others = await asyncio.to_thread(_list_sockets, Path(self.params["instances_dir"]))
         except OSError as e:
-            return classify_request_error(e, f"its sockets cannot be listed: {describe_request_error(e)}")
+            return classify_request_error(
+                e, Message("its sockets cannot be listed: {}", "无法列出其套接字：{}", describe_request_error(e))
+            )
         sockets = others.pop(subject.instance, None)
         if sockets is None:
-            return fail("its processes have no sockets")
+            return fail(Message("its processes have no sockets", "其进程没有套接字"))
         state = owner.build_relay_state()
         state["certificate"] = certificate.pem
         reports = [asyncio.create_task(exchange_state(path, state)) for path in sockets]
@@ -101,7 +104,14 @@ class RelayHealthCheck(Check):
             self._exchanges.popleft().cancel()
         if busy := await self._wait_unless_busy(exchange, reports, sockets[0].with_name(PROGRESS_SOCKET)):
             owner.record_late_report()
-            return ok(f"it is busy: {busy} of {len(reports)} processes report late, but transfer data")
+            return ok(
+                Message(
+                    "it is busy: {0} of {1} processes report late, but transfer data",
+                    "繁忙：{1} 个进程中有 {0} 个上报延迟，但仍在传输数据",
+                    busy,
+                    len(reports),
+                )
+            )
         self._has_passed = exchange.result().status is CheckStatus.OK
         return exchange.result()
 
@@ -148,17 +158,22 @@ class RelayHealthCheck(Check):
         try:
             reports = await asyncio.gather(*awaited)
         except (OSError, ValueError) as e:
-            return classify_request_error(e, f"a process does not report: {describe_request_error(e)}")
+            return classify_request_error(
+                e, Message("a process does not report: {}", "有进程未上报：{}", describe_request_error(e))
+            )
         finally:
             for task in awaited:
                 task.cancel()
         owner.record_reports(reports)
         owner.record_delivery(state)
         if self.params["tls_files"] and not all(report["has_certificate"] for report in reports):
-            return fail(certificate.problem or "the files of router.relay.tls have not been read yet")
+            return fail(
+                certificate.problem
+                or Message("the files of router.relay.tls have not been read yet", "尚未读取 router.relay.tls 的文件")
+            )
         if certificate.problem:
-            return ok(f"it keeps its last certificate: {certificate.problem}")
-        return ok("all its processes report")
+            return ok(Message("it keeps its last certificate: {}", "继续使用原证书：{}", certificate.problem))
+        return ok(Message("all its processes report", "所有进程均已上报"))
 
     async def _exchange_with_others(self, others: Mapping[str, Sequence[Path]], state: RelayClusterState) -> None:
         async def collect(sockets: Sequence[Path]) -> list[RelayReport]:

@@ -17,7 +17,9 @@ import aiohttp
 from yrnode.model.check_params import RouterTestParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
 from yrnode.model.escalation import RequestRoute
+from yrnode.model.message import Message, join_messages
 from yrnode.model.spec import CheckSpec
+from yrnode.model.text import join_names
 from yrnode.policy.routing.escalation import CLIENT_WINDOW_S
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
@@ -70,7 +72,7 @@ class RouterCompletionCheck(Check):
 
     def _reset(self) -> None:
         self._withdraw_request()
-        self._last = unknown("no response yet")
+        self._last = unknown(Message("no response yet", "尚无响应"))
         self._direct: CheckResult | None = None
         self._failures = 0
         self._working_since: float | None = None
@@ -94,11 +96,15 @@ class RouterCompletionCheck(Check):
             self._select_model(route)
             self._reset()
         if route is None:
-            return unknown(f"{NOT_TESTED}the router or a group that it needs is not ready")
+            return unknown(
+                Message(
+                    "{}the router or a group that it needs is not ready", "{}路由或其依赖的组尚未就绪", NOT_TESTED
+                )
+            )
         is_new = await self._test_service(route)
         if self._failures and not is_new and not self._is_confirmed:
             # A repeated failure would count as another one.
-            return unknown(f"{self._last.detail}; testing again")
+            return unknown(Message("{}; testing again", "{}；正在重新测试", self._last.detail))
         return self._build_result(route)
 
     def _select_model(self, route: RequestRoute | None) -> None:
@@ -150,14 +156,24 @@ class RouterCompletionCheck(Check):
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
         if busy and route.is_overloaded and "unavailable" in result.measurements:
             return not_tested(
-                f"the ranks are overloaded; the test request was not admitted ({result.detail})", queued=1
+                Message(
+                    "the ranks are overloaded; the test request was not admitted ({})",
+                    "rank 过载；测试请求未被接纳（{}）",
+                    result.detail,
+                ),
+                queued=1,
             )
         if await self._works_for_clients(busy):
-            return self._excuse(f"the test request was not admitted ({result.detail})")
+            return self._excuse(
+                Message("the test request was not admitted ({})", "测试请求未被接纳（{}）", result.detail)
+            )
         self._working_since = None
         if busy and "unavailable" in result.measurements and await self._may_hide_queue(busy):
-            detail = (
-                f"the test request was not admitted ({result.detail}), and {busy.url} has requests, but no metrics"
+            detail = Message(
+                "the test request was not admitted ({}), and {} has requests, but no metrics",
+                "测试请求未被接纳（{}），且 {} 有请求但没有指标",
+                result.detail,
+                busy.url,
             )
             return unknown(detail, no_verdict=1)
         return result
@@ -169,7 +185,11 @@ class RouterCompletionCheck(Check):
         """
         self._working_since = self._working_since or self.get_time()
         is_lasting = self.get_time() - self._working_since >= self.params["answer_s"]
-        return not_tested(f"the ranks are serving clients; {detail}", queued=1) if is_lasting else None
+        return (
+            not_tested(Message("the ranks are serving clients; {}", "rank 正在处理客户端请求；{}", detail), queued=1)
+            if is_lasting
+            else None
+        )
 
     async def _evaluate_wait(self, route: RequestRoute) -> CheckResult | None:
         """Return the result for a request that still waits, or None while the wait shows nothing new."""
@@ -184,17 +204,37 @@ class RouterCompletionCheck(Check):
         if self._silent_s >= timeout_s:
             self._withdraw_request()
             self._working_since = None
-            return fail(f"completion: no response within {timeout_s:g} s, and no rank has the request")
+            return fail(
+                Message(
+                    "completion: no response within {:g} s, and no rank has the request",
+                    "补全测试：{:g} 秒内无响应，且没有 rank 收到该请求",
+                    timeout_s,
+                )
+            )
         if waited_s >= MAX_WAIT_S:
             self._withdraw_request()
         if route.is_relay_busy:
-            return not_tested(f"the relay is overloaded; the test has waited for {waited_s:.0f} s", queued=1)
+            return not_tested(
+                Message(
+                    "the relay is overloaded; the test has waited for {:.0f} s",
+                    "中继过载；测试请求已等待 {:.0f} 秒",
+                    waited_s,
+                ),
+                queued=1,
+            )
         if await self._works_for_clients(busy):
-            return self._excuse(f"the test has waited for {waited_s:.0f} s")
+            return self._excuse(Message("the test has waited for {:.0f} s", "测试请求已等待 {:.0f} 秒", waited_s))
         self._working_since = None
         if busy is None or self._failures:
             return None
-        return unknown(f"the test has waited for {waited_s:.0f} s, while {busy.url} has requests")
+        return unknown(
+            Message(
+                "the test has waited for {:.0f} s, while {} has requests",
+                "测试请求已等待 {:.0f} 秒，其间 {} 仍有请求",
+                waited_s,
+                busy.url,
+            )
+        )
 
     def _save_result(self, result: CheckResult, route: RequestRoute) -> None:
         if result.status is CheckStatus.FAIL:
@@ -226,7 +266,7 @@ class RouterCompletionCheck(Check):
             if self.get_time() - self._direct_at < CLIENT_WINDOW_S:
                 measurements["just_narrowed"] = 1
             measurements.update(self._direct.measurements)
-            detail = f"{detail}; {self._direct.detail}"
+            detail = Message("{}; {}", "{}；{}", detail, self._direct.detail)
         return replace(self._last, detail=detail, measurements=measurements)
 
     async def _find_busy_rank(self, route: RequestRoute) -> ModelServer | None:
@@ -264,30 +304,39 @@ class RouterCompletionCheck(Check):
     async def _test_ranks(self, route: RequestRoute) -> CheckResult:
         """Send a request past the router to one rank of each group that answers. Decode gets it through prefill."""
         results = await asyncio.gather(*map(self._test_group, route.answering))
-        found = ", ".join(f"{name}: {result.detail}" for name, result in zip(route.answering, results, strict=True))
+        found = join_messages(
+            ", ",
+            (
+                Message("{}: {}", "{}：{}", name, result.detail)
+                for name, result in zip(route.answering, results, strict=True)
+            ),
+        )
         statuses = {result.status for result in results}
         pairs = zip(route.answering, results, strict=True)
         # A replica that answers must keep running. The checks of another one see what this test has seen.
         if answered := [name for name, result in pairs if result.status is CheckStatus.OK]:
-            return ok(f"without the router, {', '.join(answered)} responded", ranks_answer=1)
+            return ok(
+                Message("without the router, {} responded", "绕过路由时，{} 有响应", join_names(answered)),
+                ranks_answer=1,
+            )
         if any("unavailable" in result.measurements for result in results):
             # The checks of the ranks know whether their queues move.
-            return unknown(f"without the router, {found}", unavailable=1)
+            return unknown(Message("without the router, {}", "绕过路由时，{}", found), unavailable=1)
         if statuses == {CheckStatus.FAIL}:
-            return fail(f"also without the router, {found}", ranks_fail=1)
-        return unknown(f"without the router, {found}")
+            return fail(Message("also without the router, {}", "绕过路由时同样失败，{}", found), ranks_fail=1)
+        return unknown(Message("without the router, {}", "绕过路由时，{}", found))
 
     async def _test_group(self, group: str) -> CheckResult:
         servers = self._ranks.list_servers(group)
         prefill = self._ranks.list_prefill_servers(group)
         if not servers:
-            return unknown(f"{NOT_TESTED}no rank is ready")
+            return unknown(Message("{}no rank is ready", "{}没有就绪的 rank", NOT_TESTED))
         server = servers[0].with_default_key(self._router)
         request = decode_tests.send_test_request(self.context.http, server, prefill, DIRECT_TIMEOUT_S)
         try:
             return await run_with_timeout(request, PROBE_TIMEOUT_S - DIRECT_TIMEOUT_S)
         except asyncio.TimeoutError:
-            return fail("no response", unavailable=1)
+            return fail(Message("no response", "无响应"), unavailable=1)
         except aiohttp.ClientError as e:
             return classify_request_error(e, describe_request_error(e))
 
@@ -309,11 +358,11 @@ class OtherModelsCheck(Check):
         # A test without a route withdraws its request.
         results = await asyncio.gather(*(test.test_route(route) for test, route in zip_longest(self._tests, routes)))
         named = (
-            replace(result, detail=f"{', '.join(route.answering)}: {result.detail}")
+            replace(result, detail=Message("{}: {}", "{}：{}", join_names(route.answering), result.detail))
             for route, result in zip(routes, results, strict=False)
         )
         worst = min(named, key=lambda result: (_WORST_FIRST.index(result.status), result.is_tested), default=None)
-        return worst or not_tested("no further model serves")
+        return worst or not_tested(Message("no further model serves", "没有其他模型在提供服务"))
 
     async def close(self) -> None:
         for test in self._tests:

@@ -9,6 +9,7 @@ import psutil
 from yrnode.config.cluster import Cluster
 from yrnode.config.local_node import find_interface, list_interfaces, list_local_nodes
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.message import Message
 from yrnode.util.arp import probe_address
 
 UNUSED_ADDRESS = "198.51.100.254"
@@ -26,20 +27,59 @@ def check_address(cluster: Cluster, node: str) -> CheckResult:
     nic = find_interface(address)
     if nic is None:
         found = ", ".join(a for own in list_interfaces().values() for a in own if not IPv4Address(a).is_loopback)
-        advice = f"restore the address, correct nodes.{node}.address, or select a different node with --node"
-        return fail(f"this machine does not have {address}, the address of {node}, but {found or 'none'}; {advice}")
+        advice = Message(
+            "restore the address, correct nodes.{}.address, or select a different node with --node",
+            "请恢复该地址、更正 nodes.{}.address，或用 --node 选择其他节点",
+            node,
+        )
+        return fail(
+            Message(
+                "this machine does not have {0}, the address of {1}, but {2}; {3}",
+                "本机没有 {1} 的地址 {0}，现有地址为 {2}；{3}",
+                address,
+                node,
+                found or "none",
+                advice,
+            )
+        )
     for other in list_local_nodes(cluster):
         if other != node:
-            problem = f"this machine is {node}, but also has {cluster.nodes[other].address}, the address of {other}"
-            return fail(f"{problem}, and cannot reach that node; remove the address here")
+            problem = Message(
+                "this machine is {0}, but also has {1}, the address of {2}",
+                "本机是 {0}，但同时持有 {2} 的地址 {1}",
+                node,
+                cluster.nodes[other].address,
+                other,
+            )
+            return fail(
+                Message(
+                    "{}, and cannot reach that node; remove the address here",
+                    "{}，因此无法访问该节点；请在本机删除该地址",
+                    problem,
+                )
+            )
     try:
         owners = ", ".join(_find_other_owners(address, nic))
     except OSError as e:
-        return unknown(f"cannot look for other machines with {address} on {nic}: {e.strerror}")
+        return unknown(
+            Message(
+                "cannot look for other machines with {0} on {1}: {2}",
+                "无法在 {1} 上探测其他持有 {0} 的机器：{2}",
+                address,
+                nic,
+                e.strerror,
+            )
+        )
     if owners:
-        problem = f"another machine (MAC {owners}) also has {address}, the address of {node}"
-        return fail(f"{problem}; remove the address from one of the two")
-    return ok(f"no other machine on {nic} has {address}")
+        problem = Message(
+            "another machine (MAC {0}) also has {1}, the address of {2}",
+            "另一台机器（MAC {0}）也持有 {2} 的地址 {1}",
+            owners,
+            address,
+            node,
+        )
+        return fail(Message("{}; remove the address from one of the two", "{}；请在其中一台上删除该地址", problem))
+    return ok(Message("no other machine on {} has {}", "{} 上没有其他机器持有 {}", nic, address))
 
 
 def _find_other_owners(address: str, nic: str) -> list[str]:

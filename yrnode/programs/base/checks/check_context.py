@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 import aiohttp
 
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.model.message import Message
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec
 from yrnode.store.etcd import Store
@@ -84,7 +85,13 @@ class Check(ABC):
         stalled_s = self.context.loop_monitor.get_stalled_s(started_at)
         if result.status is CheckStatus.FAIL and stalled_s:
             return unknown(
-                f"event loop stalled for {stalled_s:.1f} s; result discarded: {result.detail}", no_verdict=1
+                Message(
+                    "event loop stalled for {:.1f} s; result discarded: {}",
+                    "事件循环停顿了 {:.1f} 秒；已丢弃结果：{}",
+                    stalled_s,
+                    result.detail,
+                ),
+                no_verdict=1,
             )
         return result
 

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.message import Message, join_messages
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.write_errors import WriteError, find_write_error
 from yrnode.process.log_rotation import get_used_bytes
@@ -32,7 +33,7 @@ def probe_directory(name: str, path: Path, writer: str) -> CheckResult:
     try:
         disk = os.statvfs(path)
         if disk.f_flag & os.ST_RDONLY:
-            return fail(f"{name} {path} is on a read-only file system")
+            return fail(Message("{} {} is on a read-only file system", "{} {} 位于只读文件系统", name, path))
         problem = _describe_full_disk(disk)
         with _create_probe_file(path) as fd:
             os.write(fd, b"x" * 4096)
@@ -41,9 +42,11 @@ def probe_directory(name: str, path: Path, writer: str) -> CheckResult:
         problem = explain_write_error(path, e)
     if problem:
         needs_room = find_write_error(problem) in (WriteError.SPACE, WriteError.QUOTA)
-        return fail("; ".join(filter(None, (f"{name} {path} {problem}", writer if needs_room else ""))))
+        return fail(
+            join_messages("; ", (Message("{} {} {}", "{} {} {}", name, path, problem), writer if needs_room else ""))
+        )
     free = disk.f_bavail * disk.f_frsize
-    return ok(f"{name} {path}: {free / _MB:.0f} MB free")
+    return ok(Message("{} {}: {:.0f} MB free", "{} {}：剩余 {:.0f} MB", name, path, free / _MB))
 
 
 def read_disk_uses(name: str, path: Path, writer: str) -> list[ResourceUse]:
@@ -53,7 +56,11 @@ def read_disk_uses(name: str, path: Path, writer: str) -> list[ResourceUse]:
     except OSError:
         return []
     device = get_device(path)
-    create_use = partial(ResourceUse, holder=f"the file system of {name} {path}", instance=str(device))
+    create_use = partial(
+        ResourceUse,
+        holder=Message("the file system of {} {}", "{} {} 所在的文件系统", name, path),
+        instance=str(device),
+    )
     inodes = disk.f_files - disk.f_ffree
     uses = [create_use(Resource.DISK_INODES, inodes, inodes + disk.f_favail)]
     # The space of /dev/shm is a resource of its own.
@@ -73,7 +80,7 @@ def find_unwritable(paths: Iterable[Path]) -> str:
                 # Reserves the space without writing: a start must not wait for a slow disk.
                 os.posix_fallocate(fd, 0, START_BYTES)
         except OSError as e:
-            return f"{path} {explain_write_error(path, e)}"
+            return Message("{} {}", "{} {}", path, explain_write_error(path, e))
     return ""
 
 
@@ -83,15 +90,15 @@ def explain_write_error(path: Path, error: OSError) -> str:
     if error.errno == errno.ENOSPC:
         with contextlib.suppress(OSError):
             problem = _describe_full_disk(os.statvfs(path))
-    return problem or f"cannot be written: {error.strerror}"
+    return problem or Message("cannot be written: {}", "无法写入：{}", error.strerror)
 
 
 def _describe_full_disk(disk: os.statvfs_result) -> str:
     free = disk.f_bavail * disk.f_frsize
     if free < LOW_BYTES:
-        return f"is full: {free / _MB:.1f} MB free"
+        return Message("is full: {:.1f} MB free", "已满：剩余 {:.1f} MB", free / _MB)
     if disk.f_files and disk.f_favail < LOW_INODES:
-        return f"is out of inodes: {disk.f_favail} inodes free"
+        return Message("is out of inodes: {} inodes free", "的 inode 已耗尽：剩余 {} 个", disk.f_favail)
     return ""
 
 

@@ -14,6 +14,7 @@ import aiohttp
 
 from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.message import Message, add_remark
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
@@ -39,7 +40,7 @@ class HttpCheck(Check):
         result = self.evaluate_status(shown, status, subject)
         if result.status is CheckStatus.FAIL and (words := body[:MAX_READ_BYTES].decode("utf-8", "replace").split()):
             quoted = shorten_text(self.context.redact(" ".join(words)), 160)
-            return replace(result, detail=f"{result.detail} ({quoted})")
+            return replace(result, detail=add_remark(result.detail, quoted))
         return result
 
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
@@ -57,7 +58,7 @@ async def send_request(
 
 def classify_connection_error(error: Exception, url: str) -> CheckResult:
     """Return the result of a check that has got no response from its URL."""
-    result = classify_request_error(error, f"{url}: {describe_request_error(error)}")
+    result = classify_request_error(error, Message("{}: {}", "{}：{}", url, describe_request_error(error)))
     return fail(result.detail, disconnected=1) if result.status is CheckStatus.FAIL else result
 
 
@@ -66,9 +67,14 @@ def classify_request_error(error: BaseException, detail: str) -> CheckResult:
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return unknown(f"{detail}; to find the certificate: yrnode check", no_verdict=1)
+            return unknown(
+                Message("{}; to find the certificate: yrnode check", "{}；查找证书：yrnode check", detail),
+                no_verdict=1,
+            )
         if getattr(getattr(cause, "os_error", cause), "errno", None) in _LOCAL_ERRORS:
-            return unknown(f"{detail}; yrnode could not send the request", no_verdict=1)
+            return unknown(
+                Message("{}; yrnode could not send the request", "{}；yrnode 未能发出请求", detail), no_verdict=1
+            )
         cause = cause.__cause__ or cause.__context__
     return fail(detail)
 
@@ -77,8 +83,10 @@ def describe_request_error(error: Exception) -> str:
     """Return the short reason of a failed request, such as "Connection refused"."""
     cause = getattr(error, "os_error", None) or error
     if isinstance(cause, asyncio.TimeoutError) and not str(cause):
-        return "no response in time"
+        return Message("no response in time", "响应超时")
     text = getattr(cause, "strerror", None) or str(cause) or type(error).__name__
+    if isinstance(cause, ConnectionRefusedError):
+        return Message("Connection refused", "连接被拒绝")
     # asyncio reports the address instead of the reason.
     if isinstance(cause, OSError) and cause.errno and text.startswith("Connect call failed"):
         text = os.strerror(cause.errno)

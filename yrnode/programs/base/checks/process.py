@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.process_tree import ProcessTree
@@ -58,13 +59,15 @@ class ProcessCheck(ProcessStateCheck):
 
     def _check_state(self, subject: CheckSubject) -> CheckResult:
         if subject.pid is None:
-            return unknown("main process not known yet")
+            return unknown(Message("main process not known yet", "尚未确定主进程"))
         process = process_table.read_process(subject.pid)
         if process is None:
-            return fail(f"pid {subject.pid} has exited")
+            return fail(Message("pid {} has exited", "pid {} 已退出", subject.pid))
         blocked_s = self.get_blocked_s(process)
         if process.state == "D" and blocked_s >= BLOCKED_LIMIT_S:
-            return fail(f"{process} blocked in the kernel for {blocked_s:.0f} s")
+            return fail(
+                Message("{} blocked in the kernel for {:.0f} s", "{} 已在内核中阻塞 {:.0f} 秒", process, blocked_s)
+            )
         if process.state == "t":
-            return unknown(f"{process} stopped by a debugger")
+            return unknown(Message("{} stopped by a debugger", "{} 被调试器暂停", process))
         return fail(str(process)) if process.state in "TZX" else ok(str(process))

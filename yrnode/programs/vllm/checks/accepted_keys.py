@@ -8,6 +8,7 @@ import aiohttp
 
 from yrnode.model.check_params import KeyParams
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client.completion import PROBE_QUERY
@@ -24,16 +25,29 @@ class AcceptedKeysCheck(Check):
         try:
             problem = "" if self._has_passed else await self._find_problem()
         except aiohttp.ClientError as e:
-            return not_tested(f"its server does not respond: {describe_request_error(e)}")
+            return not_tested(
+                Message("its server does not respond: {}", "其服务端无响应：{}", describe_request_error(e))
+            )
         self._has_passed = not problem
-        return fail(problem) if problem else ok("it requires an API key, and accepts its own")
+        return (
+            fail(problem)
+            if problem
+            else ok(Message("it requires an API key, and accepts its own", "要求 API 密钥，且接受自己的密钥"))
+        )
 
     async def _find_problem(self) -> str:
         if await self._request_status({}) == HTTPStatus.OK:
-            return "it accepts requests without its API key; restart it, without a frontend that ignores VLLM_API_KEY"
+            return Message(
+                "it accepts requests without its API key; restart it, without a frontend that ignores VLLM_API_KEY",
+                "接受不带 API 密钥的请求；请去掉忽略 VLLM_API_KEY 的前端后重启",
+            )
         *others, last = self.params["keys"]
         if others and await self._request_status({"Authorization": f"Bearer {last}"}) == HTTPStatus.UNAUTHORIZED:
-            return f"it accepts only the first of its API keys; let it load the plug-in {PACKAGE}, or use one key"
+            return Message(
+                "it accepts only the first of its API keys; let it load the plug-in {}, or use one key",
+                "只接受第一个 API 密钥；请让它加载插件 {}，或只使用一个密钥",
+                PACKAGE,
+            )
         return ""
 
     async def _request_status(self, headers: dict[str, str]) -> int:

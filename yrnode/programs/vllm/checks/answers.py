@@ -16,7 +16,9 @@ from random import Random
 
 from yrnode.model.check_params import AnswersParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
+from yrnode.model.message import Message, join_messages
 from yrnode.model.spec import CheckSpec
+from yrnode.model.text import join_names
 from yrnode.policy.ranks import calibration
 from yrnode.policy.ranks.calibration import Calibration, Outcome
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
@@ -93,11 +95,15 @@ class AnswersCheck(ProbingCheck):
                     self._completed_request = request
             is_done = self._is_answering or self._broken
             self._first_rounds_left = 0 if is_done else max(0, self._first_rounds_left - 1)
-            self.save_result(unknown("a probe got no response") if self._first_rounds_left else self._build_result())
+            self.save_result(
+                unknown(Message("a probe got no response", "有探测请求未得到响应"))
+                if self._first_rounds_left
+                else self._build_result()
+            )
             if not self.shared.is_on_trial(self.params["group"]):
                 self._records.save_good(self.params["group"], model=self._model)
         if self._first_rounds_left and self.get_activity(subject).is_asleep:
-            return not_tested("it is asleep")
+            return not_tested(Message("it is asleep", "正在休眠"))
         if self._completed_request == -math.inf:
             return self._last
         return replace(self._last, measurements={**self._last.measurements, "requested_at": self._completed_request})
@@ -262,12 +268,12 @@ class AnswersCheck(ProbingCheck):
 
     def _build_result(self) -> CheckResult:
         if self._broken:
-            detail = f"wrong answers to probes of kind {', '.join(self._broken)}"
+            detail = Message("wrong answers to probes of kind {}", "{} 类探测的回答有误", join_names(self._broken))
             # A wrong cache hit may continue the text of a user.
             if self._broken[0] not in _CACHE_KINDS:
-                detail += f", such as {self._wrong_texts.get(self._broken[0], '')[:80]!r}"
+                detail += Message(", such as {!r}", "，例如 {!r}", self._wrong_texts.get(self._broken[0], "")[:80])
             if _CACHE_KINDS.issuperset(self._broken):
-                detail += ", only when the prompt comes from the cache"
+                detail += Message(", only when the prompt comes from the cache", "，仅在提示词命中缓存时出现")
             return fail(detail, broken=len(self._broken), collapsed=self._has_collapsed)
         calibrations = self._get_calibrations()
         untested = {
@@ -281,12 +287,24 @@ class AnswersCheck(ProbingCheck):
         done = min((others[kind].right for kind in calibrating), default=0)
         states = {
             "calibrated": calibrated,
-            f"calibrating ({done} of {calibration.REQUIRED_RIGHT})": calibrating,
-            "unknown, because the model has not passed them": [kind for kind in others if kind not in calibrating],
+            Message("calibrating ({} of {})", "校准中（{} / {}）", done, calibration.REQUIRED_RIGHT): calibrating,
+            Message("unknown, because the model has not passed them", "未知（模型从未通过这些探测）"): [
+                kind for kind in others if kind not in calibrating
+            ],
         }
-        parts = [f"{state}: {', '.join(kinds)}" for state, kinds in states.items() if kinds]
-        detail = "; ".join((*parts, *(f"{kind}: {NOT_TESTED}{reason}" for kind, reason in untested.items())))
+        parts = [Message("{}: {}", "{}：{}", state, join_names(kinds)) for state, kinds in states.items() if kinds]
+        detail = join_messages(
+            "; ",
+            (
+                *parts,
+                *(Message("{}: {}{}", "{}：{}{}", kind, NOT_TESTED, reason) for kind, reason in untested.items()),
+            ),
+        )
         has_right_answers = calibrated or any(others[kind].right for kind in calibrating)
         if not has_right_answers:
             return unknown(detail, passes_gate=True)
-        return ok(detail) if self._was_right else not_tested(f"it has answered no probe yet; {detail}")
+        return (
+            ok(detail)
+            if self._was_right
+            else not_tested(Message("it has answered no probe yet; {}", "尚未回答任何探测；{}", detail))
+        )

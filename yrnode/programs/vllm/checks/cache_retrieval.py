@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -67,7 +68,11 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
     _retrieves_next = True
     _stored_at = -math.inf
     _last_hit_time = "none"
-    _verdict = not_tested("no other rank of the group on this node has stored a prompt")
+    _verdict = not_tested(
+        Message(
+            "no other rank of the group on this node has stored a prompt", "本节点上该组的其他 rank 尚未存入提示词"
+        )
+    )
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
@@ -84,7 +89,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             # Only the first answer shows the kind of the server.
             if self.server.generates:
                 return result
-        return not_tested("this server generates no text")
+        return not_tested(Message("this server generates no text", "该服务不生成文本"))
 
     def _postpone(self, activity: EngineActivity, reason: str) -> CheckResult:
         """Skip the test for this reason.
@@ -112,7 +117,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         words = self._length.words
         turn = Turn.LENGTHENED if self._length.is_long else Turn.ROUTINE
         period_s = self.params["idle_s"] * min(MAX_PERIOD_FACTOR, 2 ** max(0, activity.lost_retrievals - 1))
-        waiting = self.repeat_result(f", {elapsed_s:.0f} s ago")
+        waiting = self.repeat_result(Message(", {:.0f} s ago", "，{:.0f} 秒前", elapsed_s))
         # The canary check detects engines that do not answer short prompts either.
         if elapsed_s < period_s or not activity.may_be_probed or not activity.tests.is_free(turn):
             return waiting
@@ -122,7 +127,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             # A newly stored prompt would not test the link. Without a turn, because this may take long.
             return await self._retrieve_prompt(activity, stored)
         if unready := self.shared.describe_other_unready_nodes(group):
-            return self.repeat_result(f"; next prompt postponed: {unready}")
+            return self.repeat_result(Message("; next prompt postponed: {}", "；下一个提示词已推迟：{}", unready))
         async with activity.tests.take_turn(turn):
             if self._retrieves_next and new:
                 return await self._retrieve_prompt(activity, new) if self._is_stored(new) else waiting
@@ -167,8 +172,10 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             self._mark_received(stored)
             activity.lost_retrievals = 0
         elif words > FIRST_WORDS:
-            outcome = "rejected" if result.measurements.get("refused") else "not answered"
-            self._verdict = not_tested(self._length.end_reason or f"a prompt of {words} words was {outcome}")
+            outcome = "rejected" if result.measurements.get("refused") else Message("not answered", "未得到响应")
+            self._verdict = not_tested(
+                self._length.end_reason or Message("a prompt of {} words was {}", "{} 个词的提示词{}", words, outcome)
+            )
         else:
             return self.save_result(self._count_loss(activity, None) if _is_lost(result) else result)
         return self.save_result(self._verdict)
@@ -178,7 +185,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
 
         It has nothing to load, so it is no test of the link, and no fault of the rank if it takes long.
         """
-        result = unknown("no response")
+        result = unknown(Message("no response", "无响应"))
         is_late = False
         try:
             timeout_s = LONGER_TIMEOUT_FACTOR * self.params["answer_s"]
@@ -205,13 +212,16 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             return self.save_result(self._count_loss(activity, rise))
         self._mark_received(stored)
         if _is_lost(result):
-            result = unknown("a longer prompt without a hit timed out")
+            result = unknown(Message("a longer prompt without a hit timed out", "未命中缓存的较长提示词超时"))
         if result.status is not CheckStatus.OK:
             return self.save_result(result)
         if is_new:
             self._record_hit(stored, tokens, hit, rise)
         if activity.lost_retrievals and hit is Hit.NONE:
-            result = unknown("the cache no longer holds the test prompt", lost=activity.lost_retrievals)
+            result = unknown(
+                Message("the cache no longer holds the test prompt", "测试提示词已不在缓存中"),
+                lost=activity.lost_retrievals,
+            )
             return self.save_result(result)
         activity.lost_retrievals = 0
         return self.save_result(replace(self._verdict, waited_s=result.waited_s))
@@ -224,7 +234,13 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         elif self._length.record(stored.words, tokens, hit) and rise:
             self._last_hit_time = time.strftime("%H:%M:%S UTC", time.gmtime())
             hits = min(tokens, int(rise.external_hits))
-            self._verdict = ok(f"long test prompt answered, {hits} tokens from the external cache")
+            self._verdict = ok(
+                Message(
+                    "long test prompt answered, {} tokens from the external cache",
+                    "长测试提示词已得到响应，{} 个 token 来自外部缓存",
+                    hits,
+                )
+            )
         elif not is_shorter:
             self._verdict = not_tested(self._length.describe(hit))
 
@@ -242,16 +258,34 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
                     short = await run_with_timeout(test, self.params["answer_s"])
                     if short.status is CheckStatus.OK and not request.done():
                         if activity.is_loading(self.get_time()):
-                            return unknown("the long test prompt waits behind a load that makes progress")
-                        return fail("timed out", lost=1)
-            return request.result() if request.done() else unknown("long and short test prompts both timed out")
+                            return unknown(
+                                Message(
+                                    "the long test prompt waits behind a load that makes progress",
+                                    "长测试提示词正在排队，前面的加载仍有进展",
+                                )
+                            )
+                        return fail(Message("timed out", "超时"), lost=1)
+            return (
+                request.result()
+                if request.done()
+                else unknown(Message("long and short test prompts both timed out", "长、短测试提示词均超时"))
+            )
         finally:
             request.cancel()
 
     def _count_loss(self, activity: EngineActivity, rise: CacheCounts | None) -> CheckResult:
         activity.lost_retrievals += 1
-        prompts = "prompts with external cache hits" if rise and rise.external_hits else "long test prompts"
-        detail = f"{prompts} time out, short ones are answered; last external hit: {self._last_hit_time}"
+        prompts = (
+            Message("prompts with external cache hits", "命中外部缓存的提示词")
+            if rise and rise.external_hits
+            else Message("long test prompts", "长测试提示词")
+        )
+        detail = Message(
+            "{} time out, short ones are answered; last external hit: {}",
+            "{}超时，短提示词正常；上次外部命中：{}",
+            prompts,
+            self._last_hit_time,
+        )
         return fail(detail, lost=activity.lost_retrievals)
 
 

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, not_tested, ok, unknown
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -70,7 +71,9 @@ class CanaryCheck(PeriodicCompletionCheck):
         activity = self.get_activity(subject)
         activity.canary_fails = result.status is CheckStatus.FAIL
         if "missed" in result.measurements and self._has_passed and activity.may_hide_queue:
-            detail = f"{result.detail}; without metrics, it may only wait in a queue"
+            detail = Message(
+                "{}; without metrics, it may only wait in a queue", "{}；没有指标，可能只是在排队", result.detail
+            )
             return unknown(detail, missed=result.measurements["missed"], no_verdict=1)
         if "queued" in result.measurements and activity.client_requests:
             return replace(result, measurements=Measurements(no_verdict=1))
@@ -112,7 +115,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             is_missed = "missed" in self._last.measurements
             has_success = self._is_refutable and activity.client_success_at > self._sent_at
             if has_success or (is_missed and not activity.missed_canaries):
-                return self.save_result(self._skip_canary("other requests are answered"))
+                return self.save_result(self._skip_canary(Message("other requests are answered", "其他请求响应正常")))
             is_due = elapsed_s >= self.params["answer_s"] * (1 if is_missed else RETRY_FACTOR)
             return await self._test_engine(subject, activity) if is_due else self._last
         if elapsed_s >= suspicious_s and (activity.client_errors or activity.get_stalled_s(now) >= suspicious_s):
@@ -120,18 +123,26 @@ class CanaryCheck(PeriodicCompletionCheck):
         if elapsed_s >= self.params["idle_s"]:
             has_queue = activity.sample is not None and activity.sample.waiting > 0
             if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
-                return self._skip_canary(f"{activity.client_requests} in flight, making progress")
+                return self._skip_canary(
+                    Message("{} in flight, making progress", "{} 个在途请求，处理正常", activity.client_requests)
+                )
             group = self.params["group"]
             # If another part of this rank is gone with its node, nothing else may show that.
             if not self.params.get("is_split") and (unready := self.shared.describe_other_unready_nodes(group)):
-                return self.repeat_result(f"; next canary postponed: {unready}")
+                return self.repeat_result(
+                    Message("; next canary postponed: {}", "；下一次测试请求已推迟：{}", unready)
+                )
             if activity.tests.is_free(Turn.ROUTINE):
                 async with activity.tests.take_turn(Turn.ROUTINE):
                     return await self._test_engine(subject, activity)
-        return self.repeat_result(f", {elapsed_s:.0f} s ago")
+        return self.repeat_result(Message(", {:.0f} s ago", "，{:.0f} 秒前", elapsed_s))
 
     def _skip_canary(self, reason: str) -> CheckResult:
-        return ok(f"no canary needed: {reason}") if self._was_answered else not_tested(f"it has clients: {reason}")
+        return (
+            ok(Message("no canary needed: {}", "无需测试请求：{}", reason))
+            if self._was_answered
+            else not_tested(Message("it has clients: {}", "有客户端请求：{}", reason))
+        )
 
     async def _test_engine(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         return self.save_result(await self._send_prompt(subject, activity, create_short_prompt()))
@@ -154,19 +165,32 @@ class CanaryCheck(PeriodicCompletionCheck):
                 return fail(result.detail, missed=activity.missed_canaries)
             works = self.get_time() - activity.worked_for_clients_at < activity.stall_threshold_s
             is_full = "unavailable" in result.measurements and works
-            detail = f"{result.detail}, but other requests make progress"
+            detail = Message("{}, but other requests make progress", "{}，但其他请求仍有进展", result.detail)
             return unknown(detail, passes_gate=True) if is_full else result
         delay_s = time.monotonic() - started_at - timeout_s
         if delay_s > MAX_TIMER_DELAY_S:
-            return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
+            return unknown(
+                Message(
+                    "event loop stalled for {:.1f} s; canary discarded",
+                    "事件循环停顿了 {:.1f} 秒；已丢弃本次测试",
+                    delay_s,
+                )
+            )
         # The first sample after an idle time may show work from before the canary.
         if activity.worked_at > sent_at + timeout_s / 2 or activity.may_be_in_step(self.get_time()):
-            detail = f"canary: no token within {timeout_s:g} s, but other requests make progress"
+            detail = Message(
+                "canary: no token within {:g} s, but other requests make progress",
+                "测试请求：{:g} 秒内没有输出 token，但其他请求仍有进展",
+                timeout_s,
+            )
             return unknown(detail, passes_gate=True, queued=1)
         activity.missed_canaries += 1
-        result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
+        result = fail(
+            Message("canary: no token within {:g} s", "测试请求：{:g} 秒内没有输出 token", timeout_s),
+            missed=activity.missed_canaries,
+        )
         stacks = await self._describe_stacks(subject)
-        return replace(result, detail=f"{result.detail}; {stacks}") if stacks else result
+        return replace(result, detail=Message("{}; {}", "{}；{}", result.detail, stacks)) if stacks else result
 
     async def _await_answer(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult | None:
         """Send the canary, and return its result, or None if there is no response in time."""
@@ -239,7 +263,11 @@ class DecodeCanaryCheck(CanaryCheck):
         if "unavailable" in error.result.measurements and activity.client_requests and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1
-            detail = f"canary: this rank's requests make no progress, which may have filled the cache of {error}"
+            detail = Message(
+                "canary: this rank's requests make no progress, which may have filled the cache of {}",
+                "测试请求：该 rank 的请求没有进展，可能因此占满了缓存：{}",
+                error,
+            )
             return fail(detail, missed=activity.missed_canaries)
         # The earlier canaries may have waited for a prefill rank that has failed.
         activity.missed_canaries = 0

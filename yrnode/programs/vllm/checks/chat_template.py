@@ -12,6 +12,7 @@ import aiohttp
 
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok, unknown
 from yrnode.model.json_text import parse_json
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -36,17 +37,20 @@ class ChatTemplateCheck(PromptCheck):
         try:
             tokens = await run_with_timeout(self._tokenize_chat(), self.params["answer_s"])
         except (aiohttp.ClientError, asyncio.TimeoutError):
-            return unknown("no response from /tokenize")
+            return unknown(Message("no response from /tokenize", "/tokenize 无响应"))
         if tokens is None:
-            return not_tested("the server does not tokenize chats")
+            return not_tested(Message("the server does not tokenize chats", "服务端不支持对话分词"))
         digest = hashlib.sha256(repr(tokens).encode()).hexdigest()[:16]
         if not was_on_trial:
             records.save_good(group, template=digest)
         elif records.get_good(group).template not in ("", digest):
             return fail(
-                "a test chat has different tokens than with the good revision: template or tokenizer has changed"
+                Message(
+                    "a test chat has different tokens than with the good revision: template or tokenizer has changed",
+                    "测试对话的 token 与稳定修订版本不同：模板或分词器已变更",
+                )
             )
-        return ok(f"a test chat has {len(tokens)} tokens")
+        return ok(Message("a test chat has {} tokens", "测试对话有 {} 个 token", len(tokens)))
 
     async def _tokenize_chat(self) -> list[int] | None:
         server = self.server

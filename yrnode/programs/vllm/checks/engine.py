@@ -10,6 +10,7 @@ from dataclasses import replace
 from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_params import ProcessesParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
+from yrnode.model.message import Message, join_messages
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
@@ -67,9 +68,11 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         activity.process_stopped = any(p.state == "T" for p in engines)
         blocked = [(p, s) for p in engines if (s := self.get_blocked_s(p)) >= self._get_limit_s(p)]
         if not engines:
-            result = unknown("engine processes not known yet")
+            result = unknown(Message("engine processes not known yet", "尚未确定引擎进程"))
         elif blocked:
-            result = fail(_describe_processes([f"{p} for {s:.0f} s" for p, s in blocked]))
+            result = fail(
+                _describe_processes([Message("{} for {:.0f} s", "{} 已持续 {:.0f} 秒", p, s) for p, s in blocked])
+            )
         else:
             result = self._add_failed_step(self._check_cpu(engines, is_busy, now), subject)
         measurements = result.measurements | (Measurements(server_busy=1) if is_busy else Measurements())
@@ -110,9 +113,14 @@ class EngineCheck(ProcessStateCheck, RankCheck):
             self._cpu_used_at = now
         unused_s = now - self._cpu_used_at
         if unused_s < BLOCKED_PERIOD_LIMIT * self.spec.period_s:
-            return ok("engine processes are running")
+            return ok(Message("engine processes are running", "引擎进程正在运行"))
         # Not the duration: a measurement that changes is published again, and an idle engine has no news.
-        detail = f"no CPU time for {unused_s:.0f} s: {_describe_processes([str(p) for p in engines])}"
+        detail = Message(
+            "no CPU time for {:.0f} s: {}",
+            "已 {:.0f} 秒未使用 CPU：{}",
+            unused_s,
+            _describe_processes([str(p) for p in engines]),
+        )
         return ok(detail, no_cpu=1) if self.params["alone"] else ok(detail)
 
     def _get_limit_s(self, process: ProcessInfo) -> float:
@@ -131,4 +139,6 @@ def _add_time_of_children(engine: ProcessInfo, helpers: list[ProcessInfo]) -> Pr
 
 def _describe_processes(processes: list[str]) -> str:
     """Describe the processes in one short line. A rank may have a process for each of sixteen devices."""
-    return ", ".join(processes[:2]) + (f" and {len(processes) - 2} more" if len(processes) > 2 else "")
+    return join_messages(", ", processes[:2]) + (
+        Message(" and {} more", " 及另外 {} 个", len(processes) - 2) if len(processes) > 2 else ""
+    )

@@ -15,6 +15,7 @@ from pathlib import Path
 from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_params import ProcessesParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.message import Message, join_messages
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
@@ -78,15 +79,25 @@ class EngineProcessesCheck(RankCheck):
 
     async def _compare_processes(self, subject: CheckSubject) -> CheckResult:
         if not self._expected:
-            return unknown(f"no process of the rank has a title that begins with {TITLE}")
+            return unknown(
+                Message(
+                    "no process of the rank has a title that begins with {}",
+                    "该 rank 没有标题以 {} 开头的进程",
+                    TITLE,
+                )
+            )
         current = {known: process_table.read_process(known.pid) for known in self._expected.values()}
         exited = [k for k, p in current.items() if p is None or p.start_ticks != k.start_ticks or p.has_exited]
         if exited:
             self._ended_in_start = set() if subject.is_ready else {process.pid for process in exited}
             exception = await self._read_exception(subject)
-            return fail(f"{exception and f'{exception}; '}exited: {_describe(exited)}")
+            return fail(Message("{}exited: {}", "{}已退出：{}", exception and f"{exception}; ", _describe(exited)))
         stopped = [p for p in current.values() if p is not None and p.state in "tT"]
-        return unknown(f"stopped: {_describe(stopped)}") if stopped else ok(f"running: {_describe(current)}")
+        return (
+            unknown(Message("stopped: {}", "已暂停：{}", _describe(stopped)))
+            if stopped
+            else ok(Message("running: {}", "运行中：{}", _describe(current)))
+        )
 
     async def _read_exception(self, subject: CheckSubject) -> str:
         """Return the fatal exception in the log. It is empty if the log's mount does not respond in time."""
@@ -119,4 +130,4 @@ def _is_engine_process(process: ProcessInfo, parent: ProcessInfo | None) -> bool
 
 
 def _describe(processes: Iterable[ProcessInfo]) -> str:
-    return ", ".join(f"{p.comm} (pid {p.pid})" for p in processes)
+    return join_messages(", ", (Message("{} (pid {})", "{}（pid {}）", p.comm, p.pid) for p in processes))

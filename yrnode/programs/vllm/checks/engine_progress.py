@@ -12,6 +12,7 @@ from pathlib import Path
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.json_text import decode_body
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import stall_limit
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
@@ -55,7 +56,7 @@ WAIT_SHARE = 0.8
 """The share of the check's timeout in which it waits. The rest is for its result."""
 FILES_SHARE = 0.1
 """The share of the check's timeout for the files in the rank's run directory."""
-UNREADABLE = "cannot read the server's metrics"
+UNREADABLE = Message("cannot read the server's metrics", "无法读取服务端指标")
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
 VARIABLE_IGNORED_SINCE = "0.30.0"
@@ -104,7 +105,15 @@ class EngineProgressCheck(RankCheck):
             flags["clients_succeed"] = 1
         if self._metrics_error and subject.is_ready and not error:
             flags["no_verdict"] = 1
-            worst = replace(worst, detail=f"{worst.detail}; for the cause: yrnode logs {subject.component}")
+            worst = replace(
+                worst,
+                detail=Message(
+                    "{}; for the cause: yrnode logs {}",
+                    "{}；查看原因：yrnode logs {}",
+                    worst.detail,
+                    subject.component,
+                ),
+            )
         return replace(worst, measurements={**worst.measurements, **flags})
 
     def _configure(self, activities: list[EngineActivity]) -> None:
@@ -134,7 +143,7 @@ class EngineProgressCheck(RankCheck):
             for activity in activities:
                 activity.is_silent = isinstance(e, asyncio.TimeoutError)
                 activity.record_demand(0, 0, began_at, is_known=False)
-            return f"{UNREADABLE}: {describe_request_error(e)}"
+            return Message("{}: {}", "{}：{}", UNREADABLE, describe_request_error(e))
         return ""
 
     async def _await_late_sample(
@@ -150,7 +159,7 @@ class EngineProgressCheck(RankCheck):
             return
         if isinstance(load, BaseException):
             raise load
-        self._record_missing_metrics(activities, "no response in time")
+        self._record_missing_metrics(activities, Message("no response in time", "响应超时"))
         self._record_demand(activities, load if self.params["load"] else None, None)
 
     async def _read(self, subject: CheckSubject, activities: list[EngineActivity]) -> None:
@@ -197,11 +206,15 @@ class EngineProgressCheck(RankCheck):
         for activity, sample in zip(activities, samples, strict=True):
             activity.record_sample(sample, self.get_time())
         is_as_expected = self.params.get("without_stats") or all(sample.has_metrics for sample in samples)
-        self._metrics_error = "" if is_as_expected else f"{UNREADABLE}: the page has no engine metrics"
+        self._metrics_error = (
+            ""
+            if is_as_expected
+            else Message("{}: the page has no engine metrics", "{}：页面中没有引擎指标", UNREADABLE)
+        )
         return page, samples
 
     def _record_missing_metrics(self, activities: list[EngineActivity], reason: str) -> None:
-        self._metrics_error = f"{UNREADABLE}: {reason}"
+        self._metrics_error = Message("{}: {}", "{}：{}", UNREADABLE, reason)
         for activity in activities:
             activity.lacks_metrics = True
 
@@ -251,24 +264,35 @@ class EngineProgressCheck(RankCheck):
         stuck_s = activity.get_requests_stalled_s(now)
         limit_s = self._compute_limit(activity)
         activity.stall_limit_s = limit_s
-        requests = f"{activity.client_requests} in flight"
+        requests = Message("{} in flight", "{} 个在途请求", activity.client_requests)
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
         facts |= Measurements(cache_usage=sample.cache_usage, running=sample.running, waiting=sample.waiting)
-        no_metrics = self._metrics_error or "the server publishes no metrics of its engine"
+        no_metrics = self._metrics_error or Message(
+            "the server publishes no metrics of its engine", "服务端未提供引擎指标"
+        )
         if stalled_s >= threshold_s and activity.may_be_in_step(now) and sample.has_metrics and not error:
-            return ok(f"{requests}, making progress in slow steps")
+            return ok(Message("{}, making progress in slow steps", "{}，处理正常，但单步较慢", requests))
         # Without metrics, only an unanswered canary shows that there is no work.
         if stalled_s >= threshold_s and (sample.has_metrics or activity.missed_canaries or activity.is_silent):
             facts["stalled_s"] = stalled_s
             if activity.may_hide_queue and stalled_s < limit_s:
                 facts["queued"] = 1
                 return unknown(
-                    f"{no_metrics}; restart after {limit_s:.0f} s without a successful test request", **facts
+                    Message(
+                        "{}; restart after {:.0f} s without a successful test request",
+                        "{}；若 {:.0f} 秒内没有测试请求成功，将重启",
+                        no_metrics,
+                        limit_s,
+                    ),
+                    **facts,
                 )
             # A short test that slips through a full KV cache ends the stall, but not the wait of the clients.
             if stuck_s - stalled_s >= threshold_s:
                 facts |= Measurements(requests_stalled_s=stuck_s, backlog_s=activity.get_backlog_s(now))
-            return fail(f"no progress for {stalled_s:.0f} s ({error or requests})", **facts)
+            return fail(
+                Message("no progress for {:.0f} s ({})", "已 {:.0f} 秒没有进展（{}）", stalled_s, error or requests),
+                **facts,
+            )
         if error or (not sample.has_metrics and (activity.client_requests or self._metrics_error)):
             return unknown(error or no_metrics)
         errors_s = activity.last_error_at - activity.first_error_at
@@ -277,22 +301,39 @@ class EngineProgressCheck(RankCheck):
             is_own_fault = activity.engine_error_at >= activity.first_error_at or not self._errors_may_be_rejections
             if is_own_fault and activity.do_clients_succeed(activity.first_error_at):
                 facts["succeeded_before"] = 1
-            return fail(f"all requests of clients have failed for {errors_s:.0f} s", **facts)
+            return fail(
+                Message(
+                    "all requests of clients have failed for {:.0f} s", "客户端请求已持续 {:.0f} 秒全部失败", errors_s
+                ),
+                **facts,
+            )
         if (backlog_s := activity.get_backlog_s(now)) >= threshold_s:
             facts["backlog_s"] = backlog_s
         source = " or ".join(self.params.get("kv_sources", ()))
         waited_s = activity.overtaken.waited_s
-        advice = f"; check the KV transfer from group {source}" if source else ""
+        advice = (
+            Message("; check the KV transfer from group {}", "；请检查来自组 {} 的 KV 传输", source) if source else ""
+        )
         if activity.are_only_tests_answered(now):
-            detail = f"requests stuck for {max(stuck_s, waited_s):.0f} s ({requests}), but canaries are answered"
+            detail = Message(
+                "requests stuck for {:.0f} s ({}), but canaries are answered",
+                "请求已卡住 {:.0f} 秒（{}），但测试请求正常",
+                max(stuck_s, waited_s),
+                requests,
+            )
             facts["requests_stalled_s"] = stuck_s
             return fail(detail + advice, **facts)
         if waited_s >= OVERTAKEN_PERIODS * self.spec.period_s:
-            detail = f"a request is stuck for at least {waited_s:.0f} s ({requests}), but others are answered"
+            detail = Message(
+                "a request is stuck for at least {:.0f} s ({}), but others are answered",
+                "有请求已卡住至少 {:.0f} 秒（{}），但其他请求正常",
+                waited_s,
+                requests,
+            )
             return fail(detail + advice, **facts)
         if activity.lost_retrievals:
-            return ok(f"{requests}, some make progress", **facts)
-        return ok(f"{requests}, making progress" if activity.client_requests else "idle")
+            return ok(Message("{}, some make progress", "{}，部分有进展", requests), **facts)
+        return ok(Message("{}, making progress", "{}，处理正常", requests) if activity.client_requests else "idle")
 
     def _record_figures(self, subject: CheckSubject, activities: list[EngineActivity], page: bytes) -> None:
         # Their readers use this clock, which does not stand still while the daemon is stalled.

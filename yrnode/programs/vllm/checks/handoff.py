@@ -18,6 +18,7 @@ import aiohttp
 from yrnode.injected.middleware.handoffs import Interruption
 from yrnode.model.check_params import HandoffParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -36,14 +37,21 @@ MAX_RETRY_DELAY_S = 3600.0
 """The longest pause between two rounds. A failed attempt may hold a block of prefill for minutes, or end a server."""
 _REQUESTS_PER_ROUND = 2 * ATTEMPTS + 2
 """The length of a round in requests, with room for the pauses."""
-_DIED = "the previous servers have died in this test; a restart of its group repeats the test"
+_DIED = Message(
+    "the previous servers have died in this test; a restart of its group repeats the test",
+    "此前的服务进程在该测试中退出；重启其所在组后将重新测试",
+)
 
 
 class HandoffCheck(PromptCheck):
     """Tests the handoff between prefill and decode. Measurements: `awaits_peer` and `hook_fails`."""
 
     params: HandoffParams
-    _result = unknown(f"{NOT_TESTED}no rank of the other role is ready", passes_gate=True, awaits_peer=1)
+    _result = unknown(
+        Message("{}no rank of the other role is ready", "{}另一角色没有就绪的 rank", NOT_TESTED),
+        passes_gate=True,
+        awaits_peer=1,
+    )
     _rounds = 0
     _due_at: float | None = None
 
@@ -101,7 +109,13 @@ class HandoffCheck(PromptCheck):
             # The server may be dying.
             await asyncio.sleep(self.spec.gate_period_s)
             if not await self._works_without_hook(pair):
-                return not_tested(f"the ranks also fail without the relay's hook ({result.detail})")
+                return not_tested(
+                    Message(
+                        "the ranks also fail without the relay's hook ({})",
+                        "不经中继的钩子时 rank 同样失败（{}）",
+                        result.detail,
+                    )
+                )
         return fail(result.detail, hook_fails=1)
 
     async def _hand_off(self, pair: StagePair) -> CheckResult:
@@ -110,12 +124,14 @@ class HandoffCheck(PromptCheck):
             sending = send_through_stages(self.context.http, pair, COMPLETION.path, request)
             response = await run_with_timeout(sending, self._request_timeout_s)
         except (aiohttp.ClientError, asyncio.TimeoutError) as e:
-            return fail(f"{pair}: {describe_request_error(e)}")
+            return fail(Message("{}: {}", "{}：{}", pair, describe_request_error(e)))
         if completion.evaluate_completion(response.status, response.body).status is CheckStatus.OK:
-            return ok(f"a prompt was handed {pair}")
+            return ok(Message("a prompt was handed {}", "提示词交接成功：{}", pair))
         if response.status in (429, 503) and response.interruption != Interruption.NO_HANDOFF.value:
-            return not_tested(f"the test request was not admitted ({response.describe_error()})")
-        return fail(f"{pair}: {response.describe_error()}")
+            return not_tested(
+                Message("the test request was not admitted ({})", "测试请求未被接纳（{}）", response.describe_error())
+            )
+        return fail(Message("{}: {}", "{}：{}", pair, response.describe_error()))
 
     async def _works_without_hook(self, pair: StagePair) -> bool:
         http = self.context.http

@@ -12,6 +12,7 @@ from typing import cast
 
 from yrnode.model.check_params import EnginesParams
 from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.message import Message
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.rank_check import RankCheck
@@ -57,5 +58,9 @@ def select_worst_result(
 
     worst = max(range(len(results)), key=get_severity)
     all_passed = results[worst].shown_status is CheckStatus.OK and len(ranks) > 1
-    prefix = f"{len(ranks)} engines" if all_passed else f"engine {ranks[worst]}"
-    return replace(results[worst], detail=f"{prefix}: {results[worst].detail}")
+    prefix = (
+        Message("{} engines", "{} 个引擎", len(ranks))
+        if all_passed
+        else Message("engine {}", "引擎 {}", ranks[worst])
+    )
+    return replace(results[worst], detail=Message("{}: {}", "{}：{}", prefix, results[worst].detail))

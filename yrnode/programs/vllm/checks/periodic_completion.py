@@ -8,6 +8,7 @@ from abc import abstractmethod
 from dataclasses import replace
 
 from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, unknown
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -27,7 +28,7 @@ class PeriodicCompletionCheck(PromptCheck):
         activity = self.get_activity(subject)
         if activity.is_asleep:
             activity.missed_canaries = 0
-            return self.save_result(unknown(f"{NOT_TESTED}it is asleep", passes_gate=True))
+            return self.save_result(unknown(Message("{}it is asleep", "{}正在休眠", NOT_TESTED), passes_gate=True))
         if self._has_passed:
             return await self.probe_running(subject, activity)
         # Clients may have filled the queue as soon as the port was open.
@@ -40,7 +41,9 @@ class PeriodicCompletionCheck(PromptCheck):
             # The success of a client outweighs an error.
             if test.done() and (self._has_passed or activity.client_success_at == -math.inf or test.exception()):
                 return test.result()
-            return self.save_result(unknown(f"{NOT_TESTED}it is busy or asleep", passes_gate=True))
+            return self.save_result(
+                unknown(Message("{}it is busy or asleep", "{}繁忙或正在休眠", NOT_TESTED), passes_gate=True)
+            )
         finally:
             test.cancel()
 
@@ -56,7 +59,7 @@ class PeriodicCompletionCheck(PromptCheck):
         return super().save_result(result)
 
     def repeat_result(self, reason: str) -> CheckResult:
-        return replace(self._last, detail=f"{self._last.detail}{reason}")
+        return replace(self._last, detail=Message("{}{}", "{}{}", self._last.detail, reason))
 
     async def send_test(self, activity: EngineActivity, prompt: Prompt) -> CheckResult:
         result = await probe_server(self.context.http, self.attach_owner(activity), prompt)

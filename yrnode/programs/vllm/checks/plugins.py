@@ -8,6 +8,7 @@ from functools import cached_property
 from yrnode.model.blockers import PLUGINS_BLOCKER
 from yrnode.model.check_params import PluginParams
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.spec.plugins import ALLOW_LIST, list_dropped_plugins
@@ -27,11 +28,16 @@ class PluginsCheck(Check):
         if self._dropped is None and subject.pid is not None:
             self._dropped = await self.lane.run(list_dropped_plugins, self.params["directories"], subject.pid)
         if not self._dropped:
-            return ok("its environment does not exclude yrnode's plug-ins")
-        dropped = f"a wrapper of vllm drops {' and '.join(self._dropped)}"
+            return ok(Message("its environment does not exclude yrnode's plug-ins", "其环境未排除 yrnode 的插件"))
+        dropped = Message("a wrapper of vllm drops {}", "vllm 的包装脚本丢弃了 {}", " and ".join(self._dropped))
         if self._shared.may_lack_plugins():
-            return not_tested(f"warn_only has {PLUGINS_BLOCKER}: {dropped}")
-        cure = f"let it only extend PYTHONPATH and {ALLOW_LIST}, or set warn_only: [{PLUGINS_BLOCKER}]"
+            return not_tested(Message("warn_only has {}: {}", "warn_only 包含 {}：{}", PLUGINS_BLOCKER, dropped))
+        cure = Message(
+            "let it only extend PYTHONPATH and {}, or set warn_only: [{}]",
+            "请让它只追加 PYTHONPATH 和 {}，或设置 warn_only: [{}]",
+            ALLOW_LIST,
+            PLUGINS_BLOCKER,
+        )
         if self._shared.has_served(self.params["group"]):
-            return replace(fail(f"{dropped}; {cure}"), passes_gate=True)
-        return fail(f"{dropped}; {cure}", ends_start=1)
+            return replace(fail(Message("{}; {}", "{}；{}", dropped, cure)), passes_gate=True)
+        return fail(Message("{}; {}", "{}；{}", dropped, cure), ends_start=1)

@@ -14,6 +14,7 @@ from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
 from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.model.check_params import EnginesParams, PromptParams
 from yrnode.model.check_result import CheckResult, unknown
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
@@ -117,7 +118,7 @@ class PromptCheck(RankCheck):
     """Sends requests as a client does, and repeats its last result in between."""
 
     params: PromptParams
-    _last = unknown("no request sent yet")
+    _last = unknown(Message("no request sent yet", "尚未发送请求"))
     _sent_at = -math.inf
 
     @cached_property

@@ -16,6 +16,7 @@ from yrnode.injected.middleware import marks, switch
 from yrnode.injected.middleware.handoffs import HandoffStage
 from yrnode.model.check_params import ResumeParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -40,16 +41,18 @@ class _NoProof(Exception):
 
 class ResumeCheck(PromptCheck):
     params: ResumeParams
-    _result = unknown(f"{NOT_TESTED}it cannot get a test stream yet", passes_gate=True)
+    _result = unknown(
+        Message("{}it cannot get a test stream yet", "{}暂时无法获得测试流", NOT_TESTED), passes_gate=True
+    )
     _attempts = 0
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         directory = Path(self.params["working_dir"])
         if reason := await self.lane.run(read_off_reason, directory):
-            detail = f"it serves without resumption: {reason}"
+            detail = Message("it serves without resumption: {}", "正在提供服务，但不支持续传：{}", reason)
             return fail(detail) if subject.is_ready else unknown(detail, passes_gate=True)
         if self.params["is_prefill"] or self.params["is_encoder"]:
-            return not_tested("it does not support streaming")
+            return not_tested(Message("it does not support streaming", "不支持流式输出"))
         if self._attempts < ATTEMPTS and self._may_send(subject):
             await self.lane.run(write_rank_file, directory / PROVING_FILE)
             self._result = await self._attempt_proof(subject, directory)
@@ -75,7 +78,13 @@ class ResumeCheck(PromptCheck):
             self._attempts = ATTEMPTS
         except (handshake.NotTested, PrefillError, asyncio.TimeoutError) as e:
             result = unknown(
-                f"{NOT_TESTED}the test stream got no response: {describe_request_error(e)}", passes_gate=True
+                Message(
+                    "{}the test stream got no response: {}",
+                    "{}测试流未得到响应：{}",
+                    NOT_TESTED,
+                    describe_request_error(e),
+                ),
+                passes_gate=True,
             )
         except (_NoProof, aiohttp.ClientError) as e:
             result = unknown(describe_request_error(e))
@@ -99,7 +108,10 @@ class ResumeCheck(PromptCheck):
                 test.cancel()
         for api in failed:
             await self.lane.run(write_rank_file, directory / switch.name_off_file(api))
-            result = replace(result, detail=f"{result.detail}; streams of /v1{api} do not continue")
+            result = replace(
+                result,
+                detail=Message("{}; streams of /v1{} do not continue", "{}；/v1{} 的流无法续传", result.detail, api),
+            )
         return result
 
     async def _fails_on_api(self, subject: CheckSubject, api: str) -> bool:
@@ -129,18 +141,34 @@ class ResumeCheck(PromptCheck):
         for tokens in LENGTHS:
             status, body = await self._request_stream(subject, text, tokens, b"")
             if 400 <= status < 500 or status == 501:
-                return not_tested(f"it rejects the test stream ({self._describe_answer(status, body)})")
+                return not_tested(
+                    Message(
+                        "it rejects the test stream ({})", "测试流被拒绝（{}）", self._describe_answer(status, body)
+                    )
+                )
             found = _find_marks(str(body))
             if marks.END not in found:
-                raise _NoProof(f"the test stream is missing its markers ({self._describe_answer(status, body)})")
+                raise _NoProof(
+                    Message(
+                        "the test stream is missing its markers ({})",
+                        "测试流缺少标记（{}）",
+                        self._describe_answer(status, body),
+                    )
+                )
             if steps := _take_first_half(found):
                 break
         else:
-            return not_tested("the test stream has a single event")
+            return not_tested(Message("the test stream has a single event", "测试流只有一个事件"))
         status, body = await self._request_stream(subject, text, tokens, steps)
         if marks.END not in _find_marks(str(body)):
-            raise _NoProof(f"the test stream did not continue ({self._describe_answer(status, body)})")
-        return ok("an interrupted test stream was resumed")
+            raise _NoProof(
+                Message(
+                    "the test stream did not continue ({})",
+                    "测试流未能续传（{}）",
+                    self._describe_answer(status, body),
+                )
+            )
+        return ok(Message("an interrupted test stream was resumed", "被中断的测试流已续传"))
 
     def _describe_answer(self, status: int, body: Any) -> str:
         """Describe a response.
@@ -154,7 +182,7 @@ class ResumeCheck(PromptCheck):
         prompt = completion.Prompt(text, {marks.ARGUMENTS: marks.create_ticket(steps)})
         if self._needs_handshake:
             if not (servers := self.shared.list_prefill_servers(self.params["group"])):
-                raise handshake.NotTested("no prefill rank is ready")
+                raise handshake.NotTested(Message("no prefill rank is ready", "没有就绪的 prefill rank"))
             prefill = servers[0].with_default_key(self.server)
             prompt = await handshake.prefill_prompt(http, prefill, self.spec.timeout_s / 4, prompt)
         fields = {"max_tokens": tokens, **prompt.fields, "stream": True, "ignore_eos": True}
@@ -164,7 +192,7 @@ class ResumeCheck(PromptCheck):
         """Raise NotTested if the stream ends for a reason that is not resumption, such as the death of prefill."""
         status, body = await self._send_to_rank(subject, path, fields)
         if any(mark.startswith((marks.FAIL, marks.INTERRUPT)) for mark in _find_marks(str(body))):
-            raise handshake.NotTested("the engine has ended the request")
+            raise handshake.NotTested(Message("the engine has ended the request", "引擎已结束该请求"))
         return status, body
 
     async def _send_to_rank(self, subject: CheckSubject, path: str, fields: dict[str, Any]) -> tuple[int, Any]:
@@ -173,7 +201,7 @@ class ResumeCheck(PromptCheck):
         if not self.params.get("hands_off"):
             return await completion.send_test_request(self.context.http, server, path, request)
         if not (peers := self.shared.list_handoff_peers(self.params["group"])):
-            raise handshake.NotTested("no prefill rank is ready")
+            raise handshake.NotTested(Message("no prefill rank is ready", "没有就绪的 prefill rank"))
         pair = StagePair(peers[0].with_default_key(server), server)
         response = await send_through_stages(self.context.http, pair, path, request)
         if response.stage is HandoffStage.PREFILL or response.interruption:

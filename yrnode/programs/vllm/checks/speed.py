@@ -8,6 +8,7 @@ import secrets
 
 from yrnode.model.check_params import SpeedParams
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok
+from yrnode.model.message import Message
 from yrnode.policy.ranks import speed
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.policy.ranks.speed import SpeedHistory, Timing
@@ -27,7 +28,12 @@ HURRY_FACTOR = 6
 
 class SpeedCheck(ProbingCheck):
     params: SpeedParams
-    _last = not_tested("no request has been timed yet, which needs metrics and an empty queue")
+    _last = not_tested(
+        Message(
+            "no request has been timed yet, which needs metrics and an empty queue",
+            "尚未测得请求耗时：需要指标且队列为空",
+        )
+    )
     _slow_count = 0
     _is_hurried = True
 
@@ -52,8 +58,13 @@ class SpeedCheck(ProbingCheck):
         known_command, history = speeds.get(self.get_engine_name(subject), (command, SpeedHistory()))
         history = history if known_command == command else SpeedHistory()
         usual_s = history.find_usual_time(timing.load)
-        detail = f"a test request took {timing.seconds:.2f} s beside {timing.load} others"
-        detail += "" if usual_s is None else f", usually {usual_s:.2f} s"
+        detail = Message(
+            "a test request took {:.2f} s beside {} others",
+            "测试请求耗时 {:.2f} 秒，并发请求 {} 个",
+            timing.seconds,
+            timing.load,
+        )
+        detail += "" if usual_s is None else Message(", usually {:.2f} s", "，通常为 {:.2f} 秒", usual_s)
         if usual_s is not None and speed.is_slow(timing.seconds, usual_s):
             self._slow_count += 1
             if self._slow_count < SLOW_TIMINGS:
@@ -62,9 +73,18 @@ class SpeedCheck(ProbingCheck):
             servers = [server for name in self.params["replicas"] for server in self.shared.list_servers(name)]
             replica = await self._measure(subject, secrets.choice(servers)) if servers else None
             if replica is None or not speed.is_as_slow(replica, timing):
-                detail += f", and {replica.seconds:.2f} s on a replica" if replica else ""
-                return fail(f"responds {timing.seconds / usual_s:.0f} times slower than usual: {detail}")
-            detail += "; a replica is as slow"
+                detail += (
+                    Message(", and {:.2f} s on a replica", "，副本上为 {:.2f} 秒", replica.seconds) if replica else ""
+                )
+                return fail(
+                    Message(
+                        "responds {:.0f} times slower than usual: {}",
+                        "响应耗时是平时的 {:.0f} 倍：{}",
+                        timing.seconds / usual_s,
+                        detail,
+                    )
+                )
+            detail += Message("; a replica is as slow", "；副本同样缓慢")
         else:
             self._is_hurried = usual_s is None
             self._slow_count = 0

@@ -17,6 +17,7 @@ import aiohttp
 from yrnode.model.check_params import ServerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.json_text import decode_body
+from yrnode.model.message import Message
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
 from yrnode.programs.vllm.client.own_requests import OwnRequests
@@ -118,7 +119,7 @@ async def probe_server(
     try:
         result = await request_token(http, server, prompt, by_router=by_router)
     except aiohttp.ClientError as e:
-        return classify_request_error(e, f"completion: {describe_request_error(e)}")
+        return classify_request_error(e, Message("completion: {}", "补全测试：{}", describe_request_error(e)))
     return replace(result, waited_s=time.monotonic() - started_at)
 
 
@@ -238,26 +239,45 @@ def evaluate_completion(
     `by_router`: the answer came through a router, which may omit the usage.
     """
     if status == 400 and _NOT_FINITE in describe_error(body):
-        return fail(f"{kind.name}: its values are not finite (HTTP 400: {describe_error(body)})", invalid_body=1)
+        return fail(
+            Message(
+                "{}: its values are not finite (HTTP 400: {})",
+                "{}：数值不是有限值（HTTP 400：{}）",
+                kind.name,
+                describe_error(body),
+            ),
+            invalid_body=1,
+        )
     if status in (401, 403):
-        return _reject(f"canary not authorised ({describe_response(status, body)})")
+        return _reject(
+            Message("canary not authorised ({})", "测试请求未通过鉴权（{}）", describe_response(status, body))
+        )
     if 400 <= status < 500 or status == 501:
-        outcome = "not supported" if status in _OTHER_KIND else "rejected"
-        return _reject(f"canary {outcome} ({describe_response(status, body)})")
+        outcome = Message("not supported", "不受支持") if status in _OTHER_KIND else "rejected"
+        return _reject(Message("canary {} ({})", "测试请求{}（{}）", outcome, describe_response(status, body)))
     if status == 503:
-        return fail(f"{kind.name}: {describe_response(status, body)}", unavailable=1)
+        return fail(Message("{}: {}", "{}：{}", kind.name, describe_response(status, body)), unavailable=1)
     if status != 200:
-        return fail(f"{kind.name}: {describe_response(status, body)}")
+        return fail(Message("{}: {}", "{}：{}", kind.name, describe_response(status, body)))
     try:
         lacks_usage = by_router and not body.get("usage")
         answer = {**body, "usage": {"completion_tokens": 1}} if lacks_usage else body
-        return ok(f"{kind.name}: {kind.describe_answer(answer)}")
+        return ok(Message("{}: {}", "{}：{}", kind.name, kind.describe_answer(answer)))
     except InvalidAnswer as e:
         # The server's metrics show an aborted completion, but count a useless vector as a success.
-        return fail(f"{kind.name}: {e}") if kind.generates else fail(f"{kind.name}: {e}", invalid_body=1)
+        return (
+            fail(Message("{}: {}", "{}：{}", kind.name, e))
+            if kind.generates
+            else fail(Message("{}: {}", "{}：{}", kind.name, e), invalid_body=1)
+        )
     except FORM_ERRORS:
-        expected = "a completion" if kind.generates else "a result"
-        return fail(f"{kind.name}: HTTP 200 without {expected}: {describe_error(body)}", invalid_body=1)
+        expected = Message("a completion", "补全结果") if kind.generates else Message("a result", "结果")
+        return fail(
+            Message(
+                "{}: HTTP 200 without {}: {}", "{}：HTTP 200，但没有{}：{}", kind.name, expected, describe_error(body)
+            ),
+            invalid_body=1,
+        )
 
 
 def _reject(reason: str) -> CheckResult:
@@ -265,12 +285,16 @@ def _reject(reason: str) -> CheckResult:
 
     The server works, which is enough for a start, but the engine was not tested.
     """
-    return unknown(f"{reason}: the server responds, but the engine was not tested", passes_gate=True, refused=1)
+    return unknown(
+        Message("{}: the server responds, but the engine was not tested", "{}：服务端有响应，但未测试引擎", reason),
+        passes_gate=True,
+        refused=1,
+    )
 
 
 def describe_response(status: int, body: Any) -> str:
     """Return the status, and the message of the server if it has sent any."""
-    return f"HTTP {status}: {describe_error(body)}" if body else f"HTTP {status}"
+    return Message("HTTP {}: {}", "HTTP {}：{}", status, describe_error(body)) if body else f"HTTP {status}"
 
 
 def describe_error(body: Any) -> str:

@@ -18,6 +18,7 @@ import aiohttp
 
 from yrnode.injected.middleware.handoffs import Interruption
 from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.message import Message, add_remark
 from yrnode.policy.routing.escalation import TRANSFER_DETAIL
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.completion import ModelServer, Prompt
@@ -59,7 +60,7 @@ async def send_through_prefill(
 
     `prefill_servers`: in the order in which they are tried. `timeout_s`: for each of them.
     """
-    outcome: CheckResult | NotTested = NotTested("no prefill rank is ready")
+    outcome: CheckResult | NotTested = NotTested(Message("no prefill rank is ready", "没有就绪的 prefill rank"))
     for server in itertools.islice(itertools.cycle(prefill_servers), ATTEMPTS):
         try:
             async with prepare_prompt(http, StagePair(server.with_default_key(decode), decode), timeout_s) as prompt:
@@ -69,7 +70,7 @@ async def send_through_prefill(
             continue
         if outcome.status is not CheckStatus.FAIL or "missed" in outcome.measurements:
             return outcome
-        outcome = replace(outcome, detail=f"{outcome.detail} ({TRANSFER_DETAIL} {server.url})")
+        outcome = replace(outcome, detail=add_remark(outcome.detail, TRANSFER_DETAIL + " " + server.url))
     if isinstance(outcome, NotTested):
         raise outcome
     return outcome
@@ -138,7 +139,13 @@ class _PromptHandoff:
             self._close()
         if response.interruption == Interruption.NO_HANDOFF.value:
             # A restart of decode would not help.
-            raise NotTested(f"prefill rank {self._prefill.url} builds another prompt from the same request")
+            raise NotTested(
+                Message(
+                    "prefill rank {} builds another prompt from the same request",
+                    "prefill rank {} 对同一请求构造出了不同的提示词",
+                    self._prefill.url,
+                )
+            )
         return response.status, response.body or response.interruption
 
     def close_if_unused(self) -> None:

@@ -16,12 +16,16 @@ from typing import Any
 import aiohttp
 
 from yrnode.model.check_result import NOT_TESTED, Measurements, unknown
+from yrnode.model.message import Message
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, TRANSFER, ModelServer, Prompt
 from yrnode.util.timing import run_with_timeout
 
-NO_HANDSHAKE = "a decode rank can only be tested through a prefill group with Mooncake or NIXL"
+NO_HANDSHAKE = Message(
+    "a decode rank can only be tested through a prefill group with Mooncake or NIXL",
+    "decode rank 只能通过使用 Mooncake 或 NIXL 的 prefill 组来测试",
+)
 _PREFILL_FIELDS = {**MIN_ONE_TOKEN, TRANSFER: {"do_remote_decode": True, "do_remote_prefill": False}}
 _PLACE_KEYS = ("do_remote_prefill", "remote_block_ids", "remote_engine_id", "remote_host", "remote_port")
 
@@ -69,8 +73,16 @@ async def prefill_prompt(
 
 def explain_prefill_error(server: ModelServer, error: Exception, timeout_s: float) -> NotTested:
     if isinstance(error, asyncio.TimeoutError):
-        return NotTested(f"prefill rank {server.url}: no response within {timeout_s:g} s", is_unavailable=True)
-    return NotTested(f"prefill rank {server.url}: {describe_request_error(error)}")
+        return NotTested(
+            Message(
+                "prefill rank {}: no response within {:g} s",
+                "prefill rank {}：{:g} 秒内无响应",
+                server.url,
+                timeout_s,
+            ),
+            is_unavailable=True,
+        )
+    return NotTested(Message("prefill rank {}: {}", "prefill rank {}：{}", server.url, describe_request_error(error)))
 
 
 def explain_prefill_response(server: ModelServer, status: int, body: Any) -> NotTested:

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from yrnode.model.message import Message
+
 SAMPLE_RATE = 16_000
 
 
@@ -46,8 +48,10 @@ def _describe_tokens(body: Any, min_tokens: int = 1) -> str:
     finish_reason = body["choices"][0]["finish_reason"]
     tokens = int(body["usage"]["completion_tokens"])
     if finish_reason not in ("length", "stop", "tool_calls") or tokens < min_tokens:
-        raise InvalidAnswer(f"finish_reason {finish_reason}, {tokens} tokens")
-    return f"{tokens} token, finish_reason {finish_reason}"
+        raise InvalidAnswer(
+            Message("finish_reason {}, {} tokens", "finish_reason 为 {}，{} 个 token", finish_reason, tokens)
+        )
+    return Message("{} token, finish_reason {}", "{} 个 token，finish_reason 为 {}", tokens, finish_reason)
 
 
 def _describe_numbers(
@@ -56,12 +60,18 @@ def _describe_numbers(
     numbers = list(_flatten(body[items][0][key]))
     # With orjson, vLLM writes null for NaN.
     if invalid := sum(number is None or not math.isfinite(number) for number in numbers):
-        raise InvalidAnswer(f"{invalid} of {len(numbers)} values are not finite")
+        raise InvalidAnswer(
+            Message("{0} of {1} values are not finite", "{1} 个数值中有 {0} 个不是有限值", invalid, len(numbers))
+        )
     if not numbers and not may_be_empty:
-        raise InvalidAnswer("no values")
+        raise InvalidAnswer(Message("no values", "没有数值"))
     if not any(numbers) and not may_be_zero:
-        raise InvalidAnswer(f"all {len(numbers)} values are zero")
-    return "1 finite value" if len(numbers) == 1 else f"{len(numbers)} finite values"
+        raise InvalidAnswer(Message("all {} values are zero", "{} 个数值全为零", len(numbers)))
+    return (
+        Message("1 finite value", "1 个有限值")
+        if len(numbers) == 1
+        else Message("{} finite values", "{} 个有限值", len(numbers))
+    )
 
 
 def _flatten(value: Any) -> Iterator[Any]:
@@ -75,7 +85,7 @@ def _flatten(value: Any) -> Iterator[Any]:
 def _describe_transcript(body: Any) -> str:
     if not isinstance(body["text"], str):
         raise TypeError
-    return "answered with a text"
+    return Message("answered with a text", "返回了文本")
 
 
 def _create_sound() -> bytes:
@@ -99,7 +109,11 @@ def _build_input(text: str) -> dict[str, Any]:
 
 _ONE_TOKEN = {"max_tokens": 1, "temperature": 0}
 COMPLETION = ServerKind(
-    "completion", "/v1/completions", lambda text: {"prompt": text, **_ONE_TOKEN}, _describe_tokens, True
+    Message("completion", "补全测试"),
+    "/v1/completions",
+    lambda text: {"prompt": text, **_ONE_TOKEN},
+    _describe_tokens,
+    True,
 )
 CHAT = ServerKind(
     "chat",

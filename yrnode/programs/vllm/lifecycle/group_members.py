@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView
+from yrnode.model.message import Message
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.cache_client import CacheClientHooks
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
@@ -40,9 +41,19 @@ class DeviceMonitor:
         for number, share in rank.spec.device_shares.items():
             device = self._devices.get(number)
             if device is not None and device.lacks_memory(share):
-                users = ", ".join(device.processes) or "an unknown process"
-                message = f"cannot start: the memory of NPU {device.label} is still in use by {users}"
-                return Cause(Reason.DEVICE_BUSY, message, f"{device.used_mb} of {device.total_mb} MB", rank.name)
+                users = ", ".join(device.processes) or Message("an unknown process", "未知进程")
+                message = Message(
+                    "cannot start: the memory of NPU {} is still in use by {}",
+                    "无法启动：NPU {} 的显存仍被 {} 占用",
+                    device.label,
+                    users,
+                )
+                return Cause(
+                    Reason.DEVICE_BUSY,
+                    message,
+                    Message("{} of {} MB", "{} / {} MB", device.used_mb, device.total_mb),
+                    rank.name,
+                )
         return None
 
 
