@@ -15,7 +15,7 @@ from tests.cli.test_cli_other_nodes import RANK, SECRET, PeerApis
 from tests.relay.test_fair_queue import FLOOD, OTHER
 from tests.relay.test_open_requests import one_rank
 from yrnode.cli import running_config
-from yrnode.features.requests import command, log_search
+from yrnode.features.requests import cluster_search, log_search
 from yrnode.features.requests.log_search import RequestQuery, join_summaries, search_log
 from yrnode.features.requests.request_parser import convert_request, parse_request
 from yrnode.model.request_summary import LoggedRequest
@@ -278,8 +278,8 @@ async def test_a_dead_node_and_a_dead_disk_leave_the_results_of_the_others(relay
     assert (await relays.search())[0] == 1
 
     is_thawed = threading.Event()
-    monkeypatch.setattr(command, "search_log", lambda *_: is_thawed.wait(60))
-    monkeypatch.setattr(command, "TIMEOUT_S", 0.1)
+    monkeypatch.setattr(cluster_search, "search_log", lambda *_: is_thawed.wait(60))
+    monkeypatch.setattr(cluster_search, "TIMEOUT_S", 0.1)
     code, _, err = await relays.search("a")
     is_thawed.set()
     assert (code, err.startswith("no access log can be read; that of n0: no result after 0.1 s")) == (1, True)
@@ -333,7 +333,7 @@ async def test_tokens_are_summed_by_key_over_all_relays_and_unknown_ones_are_not
         "团队 2 150 64 (unknown for 1 request) 15",
         "key 2 1 100 unknown 10",
         "(no key) 1 1 0 1",
-        "4 keys have used tokens; -n shows more of them",
+        "4 keys have used tokens; --usage shows all of them",
     ]
     for name, count, sums in (
         ("团队", 3, [2, 150, 64, 15, {"cached": 1}]),
@@ -341,7 +341,9 @@ async def test_tokens_are_summed_by_key_over_all_relays_and_unknown_ones_are_not
         ("team-b", 1, [1, None, None, None, {"prompt": 1, "cached": 1, "completion": 1}]),
     ):
         found = json.loads((await relays.search("--key", name.upper(), "-o", "json"))[1])
-        assert (found["count"], [list(usage.values()) for usage in found["keys"]]) == (count, [[name, *sums]])
+        [(*fields, models)] = (usage.values() for usage in found["keys"])
+        assert (found["count"], fields) == (count, [name, *sums, 0])
+        assert [list(usage.values()) for usage in models] == [["other", *sums, 0]]
     assert "50 prompt, cached unknown, 5 completion" in (await relays.search("d"))[1]
 
 
@@ -380,5 +382,5 @@ async def test_a_removed_log_of_another_node_gets_a_warning(relays):
     append_records(directory, (600,), max_bytes=1 << 20)
     code, _, err = await relays.search()
     assert (code, err.count("\n")) == (0, 1)
-    assert err.startswith("warning: the access log of n1 does not cover ")
+    assert err.startswith("warning: the sums of n1 may be too low from ")
     assert (await relays.search("--since", "5m"))[2] == ""

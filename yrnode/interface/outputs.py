@@ -23,7 +23,7 @@ from yrnode.interface.status import (
     StatusJson,
 )
 from yrnode.model.event import Event
-from yrnode.model.request_summary import RequestSummary
+from yrnode.model.request_summary import RequestSummary, UsageReport
 
 
 # Two keys are in both, and have the value of the cluster's group.
@@ -60,6 +60,7 @@ COMMAND_OUTPUTS: dict[str, Any] = {
     "events": Event,
     "logs": commands.LogLineJson,
     "requests": RequestSummary,
+    "requests --usage": UsageReport,
     "apply": commands.AppliedFileJson | commands.ComparedFileJson,
     "apply --local": commands.LocalApplyJson,
     "rollout": commands.RolloutJson,

@@ -1,7 +1,17 @@
 """What `yrnode requests` prints. The keys of a request are those of the relay's record that users can rely on."""
 
 from yrnode.interface.doc import Doc
-from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedAttempt, LoggedRequest, RequestSummary
+from yrnode.model.request_summary import (
+    ClientUsage,
+    DayUsage,
+    KeyUsage,
+    LogGap,
+    LoggedAttempt,
+    LoggedRequest,
+    ModelUsage,
+    RequestSummary,
+    UsageReport,
+)
 from yrnode.relay.protocol.request_record import (
     CANCELLED,
     COMPLETED,
@@ -21,6 +31,25 @@ _OUTCOME = Doc(
     "operator cancels it",
     (COMPLETED, REJECTED, REFUSED, LOST, CANCELLED, OPEN),
 )
+_SUMS = {
+    "requests": Doc("the number of its inference requests that have used tokens"),
+    "prompt_tokens": Doc("the sum of the known counts, or null if none is known"),
+    "cached_tokens": Doc("the same for the part of the prompts that came from a cache"),
+    "completion_tokens": Doc("the same for the generated tokens"),
+    "uncounted_requests": Doc("for `prompt`, `cached` and `completion`: how many requests the sum lacks, if any"),
+    "lost_requests": Doc("how many of its inference requests were lost, with or without output"),
+}
+_USAGE = {
+    "usage_since": Doc("the beginning of the period of `keys`, as Unix time; null for an ID and for open requests"),
+    "usage_until": Doc("its end. A request that has arrived at this time belongs to the next period"),
+    "is_rounded": Doc("whether a limit of the period or of a day was rounded down to a whole hour of UTC"),
+    "lost_count": Doc("the sum of `lost_requests` of all keys"),
+    "keys": Doc("all API keys that have used tokens or lost requests, beginning with the one that has used the most"),
+    "days": Doc("with `--by-day`, the days that have usage"),
+    "gaps": Doc("the parts of the period for which requests are missing, so that the sums may be too low"),
+    "missing_nodes": Doc("why a node's log or usage was not read"),
+    "copied_nodes": Doc("for each missing node whose usage comes from a copy, the Unix time of that copy"),
+}
 
 REQUEST_KEYS: dict[type, dict[str, Doc]] = {
     LoggedAttempt: {
@@ -81,20 +110,30 @@ REQUEST_KEYS: dict[type, dict[str, Doc]] = {
     },
     KeyUsage: {
         "key_name": Doc("the name of the API key; empty for the requests without one"),
-        "requests": Doc("the number of its inference requests that have used tokens"),
-        "prompt_tokens": Doc("the sum of the known counts, or null if none is known"),
-        "cached_tokens": Doc("the same for the part of the prompts that came from a cache"),
-        "completion_tokens": Doc("the same for the generated tokens"),
-        "uncounted_requests": Doc("for `prompt`, `cached` and `completion`: how many requests the sum lacks, if any"),
+        **_SUMS,
+        "models": Doc("the same sums for each model"),
+    },
+    ModelUsage: {
+        "model": Doc("the model that the requests name, or `other` if the cluster file did not have it"),
+        **_SUMS,
+    },
+    DayUsage: {
+        "day": Doc("the date, such as `2026-03-01`"),
+        "since": Doc("the beginning of its sums, as Unix time"),
+        "until": Doc("their end, which is the beginning of the next day's"),
+        "keys": Doc("the keys that have usage on this day"),
     },
     LogGap: {
         "node": Doc("the node of the relay"),
         "since": Doc("the beginning, as Unix time"),
         "until": Doc("the end, as Unix time"),
         "reason": Doc("why requests are missing"),
+        "lacks_tokens": Doc("whether `keys` may be too low. Otherwise only the counts and lists from the log are"),
     },
+    UsageReport: _USAGE,
     RequestSummary: {
-        "count": Doc("the number of ended requests"),
+        **_USAGE,
+        "count": Doc("the number of ended requests in the access logs"),
         "failed_count": Doc("how many of them were rejected, refused or lost"),
         "open_count": Doc("the number of open requests. With `--cancel`, of those that were cancelled"),
         "open": Doc("the oldest of them"),
@@ -102,9 +141,6 @@ REQUEST_KEYS: dict[type, dict[str, Doc]] = {
         "failed": Doc("the latest failed ones, server errors first"),
         "slowest": Doc("those with the longest duration"),
         "clients": Doc("the clients whose requests have taken the most time"),
-        "keys": Doc("all API keys that have used tokens, beginning with the one that has used the most"),
-        "gaps": Doc("the parts of the period that a log does not cover, so that the sums may be too low"),
-        "missing_nodes": Doc("why a node's log was not read"),
         "unread_relays": Doc("why the open requests of a node were not read"),
     },
 }

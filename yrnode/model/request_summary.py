@@ -70,6 +70,19 @@ class ClientUsage:
 
 
 @dataclass
+class ModelUsage:
+    """The requests of one API key for one model, in sum."""
+
+    model: str
+    requests: int
+    prompt_tokens: int | None
+    cached_tokens: int | None
+    completion_tokens: int | None
+    uncounted_requests: dict[str, int]
+    lost_requests: int
+
+
+@dataclass
 class KeyUsage:
     """The requests of one API key that have used tokens, in sum."""
 
@@ -79,21 +92,49 @@ class KeyUsage:
     cached_tokens: int | None
     completion_tokens: int | None
     uncounted_requests: dict[str, int]
+    lost_requests: int = 0
+    models: list[ModelUsage] = field(default_factory=list)
+
+
+@dataclass
+class DayUsage:
+    """The usage of one day, in the time zone of the node that runs the command."""
+
+    day: str
+    since: float
+    until: float
+    keys: list[KeyUsage]
 
 
 @dataclass
 class LogGap:
-    """A time for which the access log of a node lacks requests."""
+    """A time for which the access log or the sums of a node lack requests."""
 
     node: str
     since: float
     until: float
     reason: str
+    lacks_tokens: bool = True
 
 
 @dataclass
-class RequestSummary:
-    """The requests of all relays that match the arguments. Each list but `keys` and `gaps` has at most `-n` items."""
+class UsageReport:
+    """The usage of the whole cluster in a period. No list is cut."""
+
+    usage_since: float | None = None
+    usage_until: float | None = None
+    is_rounded: bool = False
+    lost_count: int = 0
+    keys: list[KeyUsage] = field(default_factory=list)
+    days: list[DayUsage] = field(default_factory=list)
+    gaps: list[LogGap] = field(default_factory=list)
+    missing_nodes: dict[str, str] = field(default_factory=dict)
+    copied_nodes: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass
+class RequestSummary(UsageReport):
+    """The requests of all relays that match the arguments. Each list of requests or clients is cut at `-n`."""
 
     count: int = 0
     failed_count: int = 0
@@ -103,7 +144,4 @@ class RequestSummary:
     failed: list[LoggedRequest] = field(default_factory=list)
     slowest: list[LoggedRequest] = field(default_factory=list)
     clients: list[ClientUsage] = field(default_factory=list)
-    keys: list[KeyUsage] = field(default_factory=list)
-    gaps: list[LogGap] = field(default_factory=list)
-    missing_nodes: dict[str, str] = field(default_factory=dict)
     unread_relays: dict[str, str] = field(default_factory=dict)

@@ -53,14 +53,14 @@ def open_log(directory: Path) -> Iterator[LogFiles]:
         yield list(files.values())
 
 
-def read_blocks(files: Iterable[BinaryIO | None], since: float = 0.0) -> Iterator[bytes]:
+def read_blocks(files: Iterable[BinaryIO | None], since: float = 0.0, offset: int = 0) -> Iterator[bytes]:
     """Yield the content of the files in blocks of whole lines. A line is cut after `MAX_LINE_BYTES`.
 
-    Large parts whose requests have ended before `since` are left out.
+    Large parts whose requests have ended before `since` are left out, and so are the first `offset` bytes of a file.
     """
     for file in filter(None, files):
         size = os.fstat(file.fileno()).st_size
-        for start, end in _list_parts(file, 0, size, since) if since else [(0, size)]:
+        for start, end in _list_parts(file, offset, size, since) if since else [(offset, size)]:
             file.seek(start)
             while (left := end - file.tell()) > 0 and (block := file.read(min(left, _BLOCK_BYTES))):
                 yield _complete_last_line(file, block)

@@ -21,6 +21,8 @@ class ClusterKeys:
         """The texts are not below `root`, because every node holds that in memory."""
         self.availability = self.revisions + "availability"
         """Beside the revisions: no node watches that prefix, and the role of yrnode may already write to it."""
+        self.usage = self.revisions + "usage/"
+        """The changes of the stored usage, on their way to other nodes."""
         self.replacements = self.root + "replacements"
         self.cache_keys = self.root + "cache-keys"
         self.acceptances = f"/yrnode/_accepted/{cluster}/"

@@ -25,7 +25,7 @@ _STATE_FILES = (
     *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
     *("downtimes.json", "events.seq", "good-starts.json", "named-keys.json", "start-times.json", "yrnode.lock"),
-    "named-keys.copy",
+    *("named-keys.copy", "usage.sqlite", "usage.sqlite-journal"),
     CACHE_KEYS_FILE,
     GENERATED_KEY_FILE,
     PORT_FILTER_FILE,

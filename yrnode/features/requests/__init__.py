@@ -1,1 +1,1 @@
-"""`yrnode requests`, which searches the access logs and lists the open requests of the relays."""
+"""`yrnode requests`: the access logs and the open requests of the relays, and the stored usage. See README.md."""

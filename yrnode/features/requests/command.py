@@ -1,50 +1,45 @@
-"""`yrnode requests`: search the open requests and the access logs of all relays. Each node searches its own."""
+"""`yrnode requests`: search the open requests and the access logs of all relays, and report the usage."""
 
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import re
+import sys
 import time
-from collections.abc import Sequence
-from concurrent.futures import Future, wait
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 
 from pydantic import TypeAdapter, ValidationError
 
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment, resolve_until
-from yrnode.cli.client import DaemonLocation, locate_daemon
-from yrnode.cli.configured_secrets import list_configured_secrets
-from yrnode.cli.peer_client import PeerClient, PeerError
+from yrnode.cli.client import locate_daemon
 from yrnode.cli.running_config import RunningConfig, find_cluster_of_other_node, find_running_config
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
-from yrnode.features.requests.log_search import (
-    MIN_NODE_CLIENTS,
-    RequestQuery,
-    join_summaries,
-    search_log,
-    summarize_open,
+from yrnode.features.requests import request_text
+from yrnode.features.requests.cluster_search import (
+    NodeResult,
+    list_missing_nodes,
+    report_usage,
+    search_cluster,
+    search_own_node,
 )
-from yrnode.features.requests.open_requests import find_open_requests
-from yrnode.features.requests.request_text import describe_gap, format_matches, format_open, format_overview
+from yrnode.features.requests.log_search import RequestQuery, UsageQuery, join_summaries
+from yrnode.features.requests.usage_copies import list_relay_nodes
+from yrnode.features.requests.usage_entries import select_latest
+from yrnode.features.requests.usage_export import encode_export, merge_export
+from yrnode.features.requests.usage_report import UsagePeriod, list_odd_midnights
+from yrnode.features.requests.usage_text import describe_gap, describe_missing_nodes, format_usage
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.model.redaction import Redactor
 from yrnode.model.request_summary import RequestSummary
-from yrnode.programs.known_secrets import list_running_secrets
-from yrnode.relay.protocol import access_log
 from yrnode.relay.protocol.request_id import clean_name
-from yrnode.util import threads
 
 DEFAULT_LIMIT = 10
 DEFAULT_OPEN_LIMIT = 100
 DEFAULT_WINDOW_S = 3600.0
-TIMEOUT_S = 60.0
-"""How long the search on one node may take. Its `log_dir` may not respond."""
 _LISTED_TIME = re.compile(r"(\d\d-\d\d )?\d\d:\d\d:\d\d")
 _QUERY = TypeAdapter(RequestQuery)
-_SUMMARY = TypeAdapter(RequestSummary)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -54,6 +49,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--until", type=parse_moment, metavar="TIME", help="the end, in the same form (default: now)")
     parser.add_argument("--client", type=_parse_name, metavar="ADDRESS", help="only the requests from this address")
     parser.add_argument("--key", type=_parse_name, metavar="NAME", help="only the requests with this API key")
+    parser.add_argument(
+        "--usage", action="store_true", help="only the tokens by key and model, all of them, for billing"
+    )
+    parser.add_argument("--by-day", action="store_true", help="the tokens also for each day of this node's time zone")
     parser.add_argument("--open", action="store_true", help="only the requests that have not ended, oldest first")
     cancel = "end the open requests that ID, --client or --key selects, with an error that clients do not retry"
     parser.add_argument("--cancel", action="store_true", help=cancel)
@@ -61,6 +60,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", type=parse_count, metavar="N", help=limit)
     query = "for other nodes: search only this node, with -o json"
     parser.add_argument("--query", type=_parse_query, metavar="JSON", help=query)
+    parser.add_argument("--export", action="store_true", help="for backup: print the stored usage of all nodes")
+    parser.add_argument("--merge", action="store_true", help="for restore: add such usage from stdin to this node's")
     parser.epilog = (
         "Without an ID, it lists the oldest open requests, the failed ones, the slowest ones, the clients that have "
         "used the most time, and the tokens of each API key. Other nodes are reached only with certificates."
@@ -68,28 +69,74 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 1 if no request has the ID, or if the lists lack the requests of a node."""
+    """Return 1 if no request has the ID, or if the result lacks the requests of a node."""
     if args.query:
-        print_json(args, asdict(_search_own_node(locate_daemon(args), args.query, cancel=args.cancel)))
-        return 0
+        cluster = find_running_config(args).cluster if args.query.usage else None
+        print_json(args, search_own_node(locate_daemon(args), cluster, args.query, cancel=args.cancel).to_json_data())
+    elif args.export:
+        _export_usage(_find_own_config(args))
+    elif args.merge:
+        changed = merge_export(sys.stdin.buffer.read(), _find_own_config(args).location.state_dir)
+        print_result(args, {"changed": changed}, [f"merged the usage; new or changed entries: {changed}"])
+    else:
+        return _search(args)
+    return 0
+
+
+def _search(args: argparse.Namespace) -> int:
     query = _build_query(args)
     running = _find_own_config(args)
-    summary = join_summaries(_search_relays(running, query, cancel=args.cancel), query.limit)
-    print_warnings(f"the requests of {node} are missing: {error}" for node, error in summary.missing_nodes.items())
-    unread = summary.unread_relays
-    print_warnings(f"the open requests of {node} are missing: {error}" for node, error in unread.items())
+    relays = _list_relay_nodes(running.cluster, query)
+    results = search_cluster(running, query, cancel=args.cancel)
+    summary = join_summaries((results[node].summary for node in relays), query.limit)
+    has_usage = any(entry.rows for result in results.values() if result.usage for entry in result.usage.entries)
+    if len(summary.missing_nodes) == len(relays) and not has_usage:
+        node, error = next(iter(summary.missing_nodes.items()))
+        source = "relay" if query.only_open else "usage" if args.usage else "access log"
+        raise CommandFailed(f"no {source} can be read; that of {node}: {error}")
+    if query.usage:
+        return _print_period(args, query, summary, results, relays)
+    _warn_of_nodes(summary)
     if query.id and not (summary.count or summary.open_count):
         place = "is not open" if query.only_open else "is neither open nor in the access log; it may be too old"
         raise CommandFailed(f"request {query.id} {place}")
     if query.only_open:
-        print_result(args, asdict(summary), format_open(summary, were_cancelled=args.cancel))
+        print_result(args, asdict(summary), request_text.format_open(summary, were_cancelled=args.cancel))
         return 1 if summary.missing_nodes else 0
-    if query.id:
-        print_result(args, asdict(summary), format_matches(summary, running.cluster))
-        return 0
-    print_warnings(map(describe_gap, summary.gaps[: query.limit]))
-    print_result(args, asdict(summary), format_overview(summary, query.since, query.limit))
-    return 1 if summary.missing_nodes else 0
+    print_result(args, asdict(summary), request_text.format_matches(summary, running.cluster))
+    return 0
+
+
+def _print_period(
+    args: argparse.Namespace,
+    query: RequestQuery,
+    summary: RequestSummary,
+    results: Mapping[str, NodeResult],
+    relays: Sequence[str],
+) -> int:
+    report = report_usage(results, relays, UsagePeriod(query.since, query.until, time.time(), query.key, args.by_day))
+    if args.usage:
+        report.gaps = [gap for gap in report.gaps if gap.lacks_tokens or query.client]
+    if query.client:
+        report.gaps = [replace(gap, lacks_tokens=True) for gap in report.gaps]
+        print_warnings(["the tokens of one client come from the access logs, and reach back only as far as these"])
+    summary = replace(summary, **vars(report))
+    shown_gaps = report.gaps if args.usage else report.gaps[: query.limit]
+    print_warnings(map(describe_gap, shown_gaps))
+    if len(shown_gaps) < len(report.gaps):
+        print_warnings([f"the period has {len(report.gaps)} gaps; -n shows more of them"])
+    _warn_of_nodes(summary)
+    if args.usage:
+        print_result(args, asdict(report), format_usage(report))
+    else:
+        print_result(args, asdict(summary), request_text.format_overview(summary, query.since, query.limit))
+    return 1 if report.missing_nodes else 0
+
+
+def _warn_of_nodes(summary: RequestSummary) -> None:
+    print_warnings(describe_missing_nodes(summary))
+    unread = summary.unread_relays
+    print_warnings(f"the open requests of {node} are missing: {error}" for node, error in unread.items())
 
 
 def _parse_name(text: str) -> str:
@@ -110,9 +157,11 @@ def _build_query(args: argparse.Namespace) -> RequestQuery:
     if args.cancel and not (args.id or args.client or args.key):
         raise UsageError("yrnode requests: --cancel needs an ID, --client or --key; --open lists the requests")
     only_open = args.open or args.cancel
+    if (args.usage or args.by_day) and (args.id or only_open):
+        raise UsageError("yrnode requests: --usage and --by-day are for a period; leave out ID, --open and --cancel")
     end = resolve_until(args)
     until = math.inf if end is None else end
-    if end is not None and _LISTED_TIME.fullmatch(args.until.text):
+    if end is not None and not args.usage and _LISTED_TIME.fullmatch(args.until.text):
         # A time that is copied from a list must include its request. Other ends are exact, or the sums of two
         # consecutive periods would share a second.
         until = math.nextafter(end + 1, 0)
@@ -121,7 +170,11 @@ def _build_query(args: argparse.Namespace) -> RequestQuery:
         since = max(0.0, min(math.inf if end is None else end, time.time()) - DEFAULT_WINDOW_S)
     default_limit = DEFAULT_OPEN_LIMIT if only_open else DEFAULT_LIMIT
     limit = default_limit if args.n is None else args.n
-    return RequestQuery(limit, args.id or "", args.client or "", since or 0.0, until, args.key or "", only_open)
+    query = RequestQuery(limit, args.id or "", args.client or "", since or 0.0, until, args.key or "", only_open)
+    if args.id or only_open:
+        return query
+    midnights = list_odd_midnights(query.since, min(until, time.time())) if args.by_day else ()
+    return replace(query, usage=UsageQuery(args.usage, midnights))
 
 
 def _find_own_config(args: argparse.Namespace) -> RunningConfig:
@@ -131,83 +184,24 @@ def _find_own_config(args: argparse.Namespace) -> RunningConfig:
     return find_running_config(args)
 
 
-def _search_relays(running: RunningConfig, query: RequestQuery, *, cancel: bool) -> list[RequestSummary]:
-    cluster = running.cluster
-    own = running.location.node
-    searches = {
-        node: threads.POOL.submit(_search_own_node, running.location, query, cancel=cancel)
-        if node == own
-        else threads.POOL.submit(_search_other_node, cluster, node, query, cancel=cancel)
-        for node in _list_relay_nodes(cluster)
-    }
-    wait(searches.values(), TIMEOUT_S)
-    summaries = [_get_summary(node, search) for node, search in searches.items()]
-    if all(summary.missing_nodes for summary in summaries):
-        [(node, error)] = summaries[0].missing_nodes.items()
-        raise CommandFailed(f"no {'relay' if query.only_open else 'access log'} can be read; that of {node}: {error}")
-    return summaries
-
-
-def _list_relay_nodes(cluster: Cluster) -> Sequence[str]:
-    router = cluster.router
-    if router is None or router.relay is None:
+def _list_relay_nodes(cluster: Cluster, query: RequestQuery) -> Sequence[str]:
+    if not (cluster.router and (relays := list_relay_nodes(cluster))):
         raise UsageError(
             "requests: only a relay records requests; add a router, or router.relay to one with kind: command"
         )
-    if not router.access_log_size:
+    if not cluster.router.access_log_size and (query.client or not (query.usage and query.usage.is_alone)):
         print_warnings(["new requests are not logged, because router.access_log_size is 0"])
-    return router.all_nodes
+    return relays
 
 
-def _get_summary(node: str, search: Future[RequestSummary]) -> RequestSummary:
-    if not search.done():
-        return RequestSummary(missing_nodes={node: f"no result after {TIMEOUT_S:g} s; see yrnode status {node}"})
-    try:
-        return search.result()
-    except PeerError as e:
-        return RequestSummary(missing_nodes={node: e.reason})
-    except (CommandFailed, UsageError) as e:
-        return RequestSummary(missing_nodes={node: str(e)})
-
-
-def _search_own_node(location: DaemonLocation, query: RequestQuery, *, cancel: bool) -> RequestSummary:
-    # The log is read last, so that it has the requests that end meanwhile.
-    parts = [_search_own_relay(location, query, cancel=cancel)]
-    if not query.only_open:
-        parts.append(_search_own_log(location, query))
-    summary = join_summaries(parts, query.limit, MIN_NODE_CLIENTS)
-    # A client may have put its key in the wrong place.
-    redact = Redactor([*list_configured_secrets(location), *list_running_secrets(location.run_dir)])
-    for request in (*summary.open, *summary.latest, *summary.failed, *summary.slowest):
-        request.node = location.node
-        request.id, request.api, request.model = map(redact, (request.id, request.api, request.model))
-    return summary
-
-
-def _search_own_relay(location: DaemonLocation, query: RequestQuery, *, cancel: bool) -> RequestSummary:
-    # A request that has been open since before the period belongs to it too.
-    matches = query.matches if query.only_open else replace(query, since=0.0).matches
-    try:
-        return summarize_open(find_open_requests(location.run_dir, matches, cancel=cancel))
-    except CommandFailed as e:
-        errors = {location.node: str(e)}
-        return RequestSummary(missing_nodes=errors) if query.only_open else RequestSummary(unread_relays=errors)
-
-
-def _search_own_log(location: DaemonLocation, query: RequestQuery) -> RequestSummary:
-    try:
-        return search_log(location.log_dir / access_log.DIRECTORY, location.node, query)
-    except OSError as e:
-        advice = "; use sudo" if isinstance(e, PermissionError) else ""
-        raise CommandFailed(f"{e.filename or location.log_dir}: {e.strerror or e}{advice}") from None
-
-
-def _search_other_node(cluster: Cluster, node: str, query: RequestQuery, *, cancel: bool) -> RequestSummary:
-    client = PeerClient(cluster, "requests", f"run this command on {node}")
-    method, path = ("POST", "/requests/cancel") if cancel else ("GET", "/requests")
-    entries = list(client.stream(node, path, method, query=json.dumps(asdict(query))))
-    try:
-        [summary] = map(_SUMMARY.validate_python, entries)
-    except ValueError:
-        raise PeerError(node, "its response is invalid; run the command there") from None
-    return summary
+def _export_usage(running: RunningConfig) -> None:
+    results = search_cluster(running, RequestQuery(0, usage=UsageQuery(is_alone=True)))
+    relays = list_relay_nodes(running.cluster)
+    missing = list_missing_nodes(results, relays or list(results))
+    # Delete in 0.9.0.
+    earlier = (node for node in relays if node not in missing and not results[node].usage)
+    missing |= dict.fromkeys(earlier, "it runs an earlier release, which keeps no sums")
+    print_warnings(f"the latest usage of {node} is missing: {error}" for node, error in missing.items())
+    entries = select_latest(entry for result in results.values() if result.usage for entry in result.usage.entries)
+    for line in encode_export(entries, missing):
+        print(line)

@@ -28,6 +28,19 @@ _ARRIVAL = re.compile(rb'\{"id":"[^"\\]*","time":(\d+\.\d+),')
 
 
 @dataclass(frozen=True)
+class UsageQuery:
+    """What a node adds to its result for a `RequestQuery`."""
+
+    is_alone: bool = False
+    """Whether only the usage is needed, without a search of the log."""
+    midnights: tuple[int, ...] = ()
+    """The seconds after midnight of UTC at which the days of the report begin, if that is not at a whole hour."""
+    database: str = ""
+    position: int = 0
+    """The caller has the entries of `database` up to this position."""
+
+
+@dataclass(frozen=True)
 class RequestQuery:
     """Which requests to find in an access log.
 
@@ -42,11 +55,12 @@ class RequestQuery:
     until: float = math.inf
     key: str = ""
     only_open: bool = False
+    usage: UsageQuery | None = None
 
     def matches(self, request: LoggedRequest) -> bool:
         if not self.since <= request.time <= self.until or self.client not in ("", request.address):
             return False
-        if self.key and self.key.casefold() != _name_key(request).casefold():
+        if self.key and self.key.casefold() != name_key(request).casefold():
             return False
         # The status and the relay's own log have the short form of an ID.
         return not self.id or self.id in (request.id, shorten_id(request.id), *request.traceparent.split("-")[1:2])
@@ -56,8 +70,7 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     """Search this node's access log for the query. Raises OSError if a file cannot be read."""
     builder = _SummaryBuilder(query.limit)
     gaps = []
-    # Only lines with this part of the query are parsed. Neither JSON nor the short form of an ID changes it.
-    needle = max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client), key=len).encode()
+    needle = choose_needle(query)
     damage = reader.DamageFinder()
     with reader.open_log(directory) as files:
         if (beginning := reader.find_beginning(directory, files)) is not None:
@@ -67,7 +80,7 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
                 reason = f"the log was off, or its disk failed (requests not logged: {missed.requests})"
                 gaps.append(LogGap(node, missed.since, missed.until, reason))
             if not query.id or needle in block:
-                builder.add_requests(_find_requests(block, needle, query, damage))
+                builder.add_requests(find_requests(block, needle, query, damage))
     gaps += (LogGap(node, *period, "some of its lines are damaged") for period in damage.list_periods())
     builder.add_summary(RequestSummary(gaps=_clip_gaps(gaps, query)))
     summary = builder.build(max_clients=max(query.limit, MIN_NODE_CLIENTS))
@@ -76,7 +89,12 @@ def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummar
     return summary
 
 
-def _find_requests(
+def choose_needle(query: RequestQuery) -> bytes:
+    """Return a text that each matching line has. Neither JSON nor the short form of an ID changes it."""
+    return max(re.split(r"[^A-Za-z0-9.:-]", query.id or query.client), key=len).encode()
+
+
+def find_requests(
     block: bytes, needle: bytes, query: RequestQuery, damage: reader.DamageFinder
 ) -> list[LoggedRequest]:
     """Return the requests that match. A line is not parsed if its beginning shows that it is outside the period.
@@ -112,7 +130,7 @@ def join_summaries(summaries: Iterable[RequestSummary], limit: int, min_clients:
     return builder.build(max_clients=max(limit, min_clients))
 
 
-def _name_key(request: LoggedRequest | ClientUsage) -> str:
+def name_key(request: LoggedRequest | ClientUsage) -> str:
     """Return the name under which a key is summed. A line of 0.6.0 has only a position, and no name has a space."""
     return request.key_name or (f"key {request.key}" if request.key else "")
 
@@ -138,7 +156,7 @@ class _SummaryBuilder:
         summary.latest += requests
         summary.slowest += requests
         for request in requests:
-            key_name = _name_key(request)
+            key_name = name_key(request)
             client = self._find_client(request, key_name)
             client.requests += 1
             client.duration_s += request.duration_s
@@ -195,7 +213,7 @@ class _SummaryBuilder:
         return self._keys[key_name]
 
     def _add_client(self, client: ClientUsage) -> None:
-        total = self._find_client(client, _name_key(client))
+        total = self._find_client(client, name_key(client))
         total.requests += client.requests
         total.open_requests += client.open_requests
         total.failed += client.failed

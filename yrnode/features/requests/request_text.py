@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from yrnode.cli.table import format_bytes, format_latency, format_table
 from yrnode.config.cluster import Cluster
 from yrnode.features.requests.rank_logs import list_log_commands
-from yrnode.model.request_summary import ClientUsage, KeyUsage, LogGap, LoggedAttempt, LoggedRequest, RequestSummary
+from yrnode.features.requests.usage_text import format_top_usage
+from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
 from yrnode.relay.protocol.request_record import OPEN, QUEUED, WAITING, name_client
 from yrnode.relay.protocol.token_usage import TOKEN_KINDS, uses_tokens
@@ -17,7 +18,6 @@ REQUEST_TITLES = ("time", "client", "result", "rank", "wait", "ttft", "duration"
 ATTEMPT_TITLES = ("attempt", "rank", "revision", "result", "began", "ttft", "duration", "events", "load")
 OPEN_TITLES = ("time", "client", "stage", "rank", "age", "tokens", "id")
 CLIENT_TITLES = ("client", "requests", "failed", "open", "total duration", "hit rate")
-KEY_TITLES = ("key", "requests", *TOKEN_KINDS)
 _CANCEL_HINT = "to end requests: yrnode requests --cancel ID, or --cancel --client ADDRESS"
 
 
@@ -31,11 +31,8 @@ def format_overview(summary: RequestSummary, since: float, limit: int) -> list[s
         ("Failed", REQUEST_TITLES, list(map(_format_request_row, summary.failed))),
         ("Slowest", REQUEST_TITLES, list(map(_format_request_row, summary.slowest))),
         ("Busiest clients", CLIENT_TITLES, list(map(_format_client_row, summary.clients))),
-        ("Tokens by key", KEY_TITLES, list(map(_format_key_row, summary.keys[:limit]))),
     )
-    if len(summary.keys) > limit:
-        lines.append(f"{len(summary.keys)} keys have used tokens; -n shows more of them")
-    return lines
+    return lines + format_top_usage(summary, limit)
 
 
 def format_open(summary: RequestSummary, *, were_cancelled: bool) -> list[str]:
@@ -54,11 +51,6 @@ def _format_tables(*tables: tuple[str, Sequence[str], Sequence[Sequence[object]]
     """Format each table that has rows, below its heading."""
     parts = (["", f"{heading}:", *format_table(titles, rows)] for heading, titles, rows in tables if rows)
     return [line for part in parts for line in part]
-
-
-def describe_gap(gap: LogGap) -> str:
-    period = f"{_format_moment(gap.since)} to {_format_moment(gap.until)}"
-    return f"the access log of {gap.node} does not cover {period}, so the sums may be too low: {gap.reason}"
 
 
 def format_matches(summary: RequestSummary, cluster: Cluster) -> list[str]:
@@ -123,20 +115,6 @@ def _format_client_row(usage: ClientUsage) -> Sequence[object]:
 
 def _name_client(source: LoggedRequest | ClientUsage) -> str:
     return name_client(source.address, source.key_name or source.key)
-
-
-def _format_key_row(usage: KeyUsage) -> Sequence[object]:
-    sums = zip(TOKEN_KINDS, (usage.prompt_tokens, usage.cached_tokens, usage.completion_tokens), strict=True)
-    cells = (_format_sum(tokens, usage.uncounted_requests.get(kind, 0)) for kind, tokens in sums)
-    return usage.key_name or "(no key)", usage.requests, *cells
-
-
-def _format_sum(tokens: int | None, uncounted: int) -> str:
-    if tokens is None:
-        return "unknown"
-    if not uncounted:
-        return str(tokens)
-    return f"{tokens} (unknown for {uncounted} request{'s' if uncounted > 1 else ''})"
 
 
 def _describe_tokens(request: LoggedRequest) -> str:

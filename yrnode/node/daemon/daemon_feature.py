@@ -33,6 +33,8 @@ class FeatureContext:
 
     state: NodeState
     state_dir: Path
+    run_dir: Path
+    log_dir: Path
     events: EventLog
     library: RevisionLibrary
     store: Store

@@ -139,6 +139,8 @@ class RequestRecord:
     """Whether a response without a stream has neither a text nor a tool call."""
     digest: str = ""
     """A keyed hash of the body, if the request was tried on another replica after a rejection."""
+    in_ledger: bool = False
+    """Whether a ledger has its usage. That of a relay of 0.7.0 is taken from the access log."""
     attempts: list[AttemptRecord] = field(default_factory=list)
 
     @property
