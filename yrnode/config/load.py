@@ -130,7 +130,8 @@ def build_cluster_file(
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
-    return ClusterFile(Path(document.file), cluster, text, reading, warnings)
+    # The name of a revision is a Message, and pathlib takes no subclass of str before Python 3.12.
+    return ClusterFile(Path(str.__str__(document.file)), cluster, text, reading, warnings)
 
 
 def _remove_relay_switch(document: Document) -> Document:
