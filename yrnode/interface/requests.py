@@ -49,6 +49,7 @@ _USAGE = {
     "gaps": Doc("the parts of the period for which requests are missing, so that the sums may be too low"),
     "missing_nodes": Doc("why a node's log or usage was not read"),
     "copied_nodes": Doc("for each missing node whose usage comes from a copy, the Unix time of that copy"),
+    "unread_copies": Doc("why a node that keeps copies was not read, if no other node has got any copy so far"),
 }
 
 REQUEST_KEYS: dict[type, dict[str, Doc]] = {

@@ -130,6 +130,7 @@ class UsageReport:
     gaps: list[LogGap] = field(default_factory=list)
     missing_nodes: dict[str, str] = field(default_factory=dict)
     copied_nodes: dict[str, float] = field(default_factory=dict)
+    unread_copies: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass

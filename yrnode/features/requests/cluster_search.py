@@ -104,18 +104,13 @@ def _get_result(node: str, search: Future[NodeResult]) -> NodeResult:
     return NodeResult(RequestSummary(missing_nodes={node: problem}))
 
 
-def list_missing_nodes(results: Mapping[str, NodeResult], relays: Sequence[str]) -> dict[str, str]:
-    """Return why a node's share may be missing. A node with only copies counts if no other node has shown any."""
-    usages = {node: result.usage for node, result in results.items() if result.usage}
-    needs_copies = any(each.has_database or each.problem for each in usages.values()) and not any(
-        map(_has_all_copies, results.values())
-    )
-    missing = {}
+def list_problems(results: Mapping[str, NodeResult]) -> dict[str, str]:
+    """Return why a node, or a part of its usage, was not read."""
+    problems = {}
     for node, result in results.items():
-        problem = result.summary.missing_nodes.get(node) or (result.usage and result.usage.problem)
-        if problem and (node in relays or needs_copies):
-            missing[node] = problem
-    return missing
+        if problem := result.summary.missing_nodes.get(node) or (result.usage and result.usage.problem):
+            problems[node] = problem
+    return problems
 
 
 def report_usage(results: Mapping[str, NodeResult], relays: Sequence[str], period: UsagePeriod) -> UsageReport:
@@ -133,7 +128,13 @@ def report_usage(results: Mapping[str, NodeResult], relays: Sequence[str], perio
             reason = "it runs an earlier release, so its usage is in the totals, but in no day"
             report.gaps.append(LogGap(node, period.since, min(period.until, period.now), reason))
     report.gaps.sort(key=lambda gap: (not gap.lacks_tokens, gap.since, gap.node))
-    report.missing_nodes = list_missing_nodes(results, relays)
+    problems = list_problems(results)
+    report.missing_nodes = {node: problem for node, problem in problems.items() if node in relays}
+    if any(usage.has_database or usage.problem for usage in usages) and not any(
+        map(_has_all_copies, results.values())
+    ):
+        # A node that has never got a copy may have lost its own usage.
+        report.unread_copies = {node: problem for node, problem in problems.items() if node not in relays}
     for sender in sorted((sender for usage in usages for sender in usage.senders), key=lambda each: each.sent_at):
         if sender.node in report.missing_nodes and sender.sent_at and not _has_own_usage(results[sender.node]):
             report.copied_nodes[sender.node] = sender.sent_at

@@ -20,7 +20,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.features.requests import request_text
 from yrnode.features.requests.cluster_search import (
     NodeResult,
-    list_missing_nodes,
+    list_problems,
     report_usage,
     search_cluster,
     search_own_node,
@@ -197,7 +197,7 @@ def _list_relay_nodes(cluster: Cluster, query: RequestQuery) -> Sequence[str]:
 def _export_usage(running: RunningConfig) -> None:
     results = search_cluster(running, RequestQuery(0, usage=UsageQuery(is_alone=True)))
     relays = list_relay_nodes(running.cluster)
-    missing = list_missing_nodes(results, relays or list(results))
+    missing = {node: problem for node, problem in list_problems(results).items() if node in relays or not relays}
     # Delete in 0.9.0.
     earlier = (node for node in relays if node not in missing and not results[node].usage)
     missing |= dict.fromkeys(earlier, "it runs an earlier release, which keeps no sums")

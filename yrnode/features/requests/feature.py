@@ -116,13 +116,15 @@ class UsageFeature(DaemonFeature):
     async def _follow_log(self) -> None:
         await self._is_stored.wait()
         while True:
-            cluster = self._context.library.get_running_cluster()
-            if self._has_database:
-                with self._attempt("store the usage of the access log"):
-                    await asyncio.to_thread(self._take_over_log, list_models(cluster))
+            await self.take_over_log()
             await wait_turn(PERIOD_S)
 
-    def _take_over_log(self, models: list[str]) -> None:
+    async def take_over_log(self) -> None:
+        if self._has_database:
+            with self._attempt("store the usage of the access log"):
+                await asyncio.to_thread(self._store_log, list_models(self._context.library.get_running_cluster()))
+
+    def _store_log(self, models: list[str]) -> None:
         with open_database(self._context.state_dir) as database:
             own = database.read_id()
             takeover = LogTakeover(self._node, models, database.list_taken_files())

@@ -84,10 +84,9 @@ def create_entry(source: str, node: str, hour: int, rows: Mapping[Labels, Sequen
 
 def create_gap(name: str, node: str, since: float, until: float, cause: str, requests: int = 0) -> UsageEntry:
     """Create the entry of a gap, which may later widen or get more requests."""
-    version = requests + round(abs(until - since) * 1000)
-    return UsageEntry(
-        name, node, max(0.0, min(since, until)), max(since, until), version, gap=cause, requests=requests
-    )
+    since, until = sorted((max(0.0, since), max(0.0, until)))
+    version = requests + round((until - since) * 1000)
+    return UsageEntry(name, node, since, until, version, gap=cause, requests=requests)
 
 
 def floor_hour(moment: float) -> int:

@@ -90,6 +90,8 @@ def describe_missing_nodes(report: UsageReport) -> Iterator[str]:
         copied_at = report.copied_nodes.get(node)
         copy = f"; the sums have its usage until {_format_moment(copied_at)}, from a copy" if copied_at else ""
         yield f"the requests of {node} are missing: {error}{copy}"
+    for node, error in report.unread_copies.items():
+        yield f"{node} was not read, and may have copies of usage that other nodes have lost: {error}"
 
 
 def _format_moment(wall: float) -> str:
