@@ -302,6 +302,26 @@ def test_an_engine_may_wait_for_two_slow_steps_of_its_group(name, step_s, stalle
     assert not waiting.may_be_in_step(41), "slow steps never postpone the stall limit"
 
 
+@pytest.mark.parametrize(
+    ("prompt_times", "stalled_s", "is_excused"),
+    [
+        ([], 10, False),
+        ([0.2], 10, False),
+        ([30, 0.2, 9], 10, False),
+        ([2.4], 17, True),
+        ([2.4], 19, False),
+        ([30], 19, True),
+        ([30], 20, False),
+    ],
+)
+def test_only_a_device_that_is_slow_with_every_test_prompt_gets_longer_steps(prompt_times, stalled_s, is_excused):
+    activity = EngineActivity()
+    for seconds in prompt_times:
+        activity.record_prompt_time(400, seconds)
+    read(activity, 1, 1)
+    assert activity.may_be_in_step(1 + stalled_s) is is_excused
+
+
 def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
     activity = EngineActivity()
     for now, load, unfinished in ((1, 9, 9), (5, 2, 2), (9, 4, 3)):

@@ -16,6 +16,8 @@ SUCCESS_FACTOR = 2
 """For so many stall thresholds after the success of a client's request, clients count as served."""
 STEP_FACTOR = 2
 """The next step of a running request may take so many times as long as its last one."""
+TEST_STEP_TOKENS = 1500
+"""So many prompt tokens of yrnode's own tests can meet in one step: those of two cache tests and a round of probes."""
 WAIT_FACTOR = 1.5
 """Within so many stall thresholds, the first batch of a copy has ended, and the other nodes have learned of it."""
 
@@ -102,6 +104,8 @@ class EngineActivity:
     _backlog_since: float = math.inf
     _read_at: float = math.inf
     _step_s: float = 0.0
+    _prompt_token_s: float | None = None
+    """The shortest time for each token of an uncached test prompt. Longer times may be those of a queue."""
     _slowest_step_s: float = 0.0
     """The longest time in which tests have waited too, since the engine has last worked for clients."""
     _unexplained_at: float = -math.inf
@@ -128,6 +132,9 @@ class EngineActivity:
         The engines of a group step together, so the prompt may be that of another one.
         """
         longest_s = max(engine.get_step_limit_s(now) for engine in (self, *self.group.values()))
+        # On a slow device, such as a CPU, our own prompts make a step last as long as the threshold.
+        test_step_s = min(TEST_STEP_TOKENS * (self._prompt_token_s or 0.0), self.stall_threshold_s)
+        longest_s = max(longest_s, STEP_FACTOR * test_step_s)
         return self.get_stalled_s(now) < min(longest_s, self.stall_limit_s) and not self.process_stopped
 
     def get_step_limit_s(self, now: float) -> float:
@@ -158,6 +165,10 @@ class EngineActivity:
         self.worked_at = self.stepped_at = now
         self.missed_canaries = 0
         self._has_missed_alone = False
+
+    def record_prompt_time(self, tokens: int, seconds: float) -> None:
+        """Record how long the engine has taken for a long test prompt that no cache had."""
+        self._prompt_token_s = min(self._prompt_token_s or math.inf, seconds / tokens)
 
     def record_client_work(self, now: float) -> None:
         self.record_answer(now)

@@ -110,6 +110,8 @@ class Recall:
             # The engine may have died of the prompt.
             self.length.record_no_answer(words, is_late=False)
             raise
+        if answer.tokens:
+            check.get_activity(subject).record_prompt_time(answer.tokens, answer.seconds)
         if answer.outcome is Outcome.UNANSWERED:
             self.length.record_no_answer(words, is_late=answer.is_late or answer.status == _UNAVAILABLE)
         if answer.status == _BAD_REQUEST:
