@@ -138,7 +138,8 @@ class UsageDatabase:
 
     def list_senders(self) -> dict[str, Sender]:
         rows = self._connection.execute("SELECT node, database, position, sent_at, is_recording FROM senders")
-        return {row[0]: Sender(*row) for row in rows}
+        # SQLite has no booleans, and other nodes accept no number for one.
+        return {row[0]: Sender(*row)._replace(is_recording=bool(row[-1])) for row in rows}
 
     def save_sender(self, sender: Sender) -> None:
         self._connection.execute("INSERT OR REPLACE INTO senders VALUES (?, ?, ?, ?, ?)", sender)
