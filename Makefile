@@ -282,6 +282,9 @@ bench: $(VENV)/.dev etcd
 else ifeq ($(ONLY),commands)
 bench: $(VENV)/.dev etcd
 	@$(PY) -m bench.commands $(ARGS)
+else ifeq ($(ONLY),usage)
+bench: $(VENV)/.dev
+	@$(PY) -m bench.usage
 else ifeq ($(ONLY),relay)
 # The cost of a chunk and of a request, beside vllm-router and nginx. `ARGS=--help` lists the options.
 bench: $(VENV)/.dev parts $(PEER_ROUTER)/.done

@@ -9,7 +9,7 @@ import sys
 version = "%d.%d" % sys.version_info[:2]
 if sys.version_info < (3, 10):
     sys.exit("is Python " + version)
-for module in ("venv", "ensurepip", "ssl", "ctypes", "zlib"):
+for module in ("venv", "ensurepip", "ssl", "ctypes", "sqlite3", "zlib"):
     try:
         __import__(module)
     except ImportError:

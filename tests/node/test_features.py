@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from tests.api.fake_node_handle import snapshot
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
-from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureSet
+from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureSet, load_feature
 
 RANK = "rank/serve/0"
 
@@ -48,6 +49,13 @@ class Counting(DaemonFeature):
 
     async def close(self):
         self._calls.append("close")
+
+
+def test_a_feature_whose_module_is_missing_only_fails_to_start(monkeypatch):
+    monkeypatch.setitem(sys.modules, "yrnode.features.requests.feature", None)
+    kind = load_feature("requests")
+    with pytest.raises(ImportError):
+        kind(None)
 
 
 async def test_an_error_of_a_feature_is_reported_and_affects_no_other():

@@ -15,7 +15,6 @@ from concurrent.futures import wait
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,7 +37,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.container.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
 from yrnode.node.daemon.composition import build_node
-from yrnode.node.daemon.daemon_feature import DaemonFeature
+from yrnode.node.daemon.daemon_feature import DaemonFeature, load_feature
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.deploy_watch import is_lease_held
@@ -128,7 +127,7 @@ def run_daemon(
 
 
 def load_features() -> list[type[DaemonFeature]]:
-    return [import_module(f"yrnode.features.{name}.feature").FEATURE for name in FEATURES]
+    return list(map(load_feature, FEATURES))
 
 
 def _wait_for_mount(key: str, path: Path) -> None:

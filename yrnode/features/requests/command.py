@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import re
 import sys
@@ -126,10 +127,13 @@ def _print_period(
     if len(shown_gaps) < len(report.gaps):
         print_warnings([f"the period has {len(report.gaps)} gaps; -n shows more of them"])
     _warn_of_nodes(summary)
-    if args.usage:
-        print_result(args, asdict(report), format_usage(report))
+    if args.output == "json":
+        # `asdict` would take longer for the days of a month than all the rest.
+        print(json.dumps(report if args.usage else summary, default=vars))
+    elif args.usage:
+        print("\n".join(format_usage(report)))
     else:
-        print_result(args, asdict(summary), request_text.format_overview(summary, query.since, query.limit))
+        print("\n".join(request_text.format_overview(summary, query.since, query.limit)))
     return 1 if report.missing_nodes else 0
 
 

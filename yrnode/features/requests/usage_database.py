@@ -17,12 +17,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from yrnode.features.requests.usage_entries import UsageEntry, is_intact
+from yrnode.features.requests.usage_entries import UsageEntry, has_checksum, is_intact
 from yrnode.model.formats import FORMAT
 from yrnode.util.synced_files import create_directory, sync_directory
 
 FILE = "usage.sqlite"
 LOCK_TIMEOUT_S = 30.0
+_ENTRY_BYTES = 200
+"""About the size of an entry without its rows."""
 _ASIDE = ".unreadable-"
 _SCHEMA = f"""
 CREATE TABLE identity (id TEXT NOT NULL);
@@ -123,7 +125,7 @@ class UsageDatabase:
             while size < max_bytes and (change := next(changes, None)):
                 position, entry = change
                 entries.append(entry)
-                size += len(msgspec.json.encode(entry))
+                size += len(entry.rows) + _ENTRY_BYTES
         return entries, position
 
     def _select(self, condition: str, *values: object) -> Generator[tuple[int, UsageEntry], None, None]:
@@ -161,7 +163,7 @@ class UsageDatabase:
         # A writer waits for each single read.
         while (changes := self.list_changes(position, 1024**2))[0]:
             entries, position = changes
-            if not all(map(is_intact, entries)):
+            if not all(map(has_checksum, entries)):
                 raise sqlite3.DatabaseError("the sums of an hour are damaged")
 
     def salvage(self) -> list[UsageEntry]:

@@ -104,14 +104,25 @@ def encode_rows(rows: Mapping[Labels, Sequence[int]]) -> bytes:
 
 def decode_rows(rows: bytes) -> list[tuple[str, str, bytes]]:
     """Return the key, the model and the packed counts of each row. Raises DamagedEntry."""
+    try:
+        return _ROWS.decode(_decompress(rows))
+    except (msgspec.DecodeError, UnicodeError) as e:
+        raise DamagedEntry(f"the sums of an hour are damaged: {e}") from None
+
+
+def _decompress(rows: bytes) -> bytes:
+    """Return nothing if the rows are cut off, too long, or have a wrong checksum."""
     decompressor = zlib.decompressobj()
     try:
         data = decompressor.decompress(rows, _MAX_ROWS_BYTES)
-        if not decompressor.eof:
-            raise DamagedEntry("its rows are cut off")
-        return _ROWS.decode(data)
-    except (zlib.error, msgspec.DecodeError, UnicodeError) as e:
-        raise DamagedEntry(str(e)) from None
+    except zlib.error:
+        return b""
+    return data if decompressor.eof else b""
+
+
+def has_checksum(entry: UsageEntry) -> bool:
+    """Whether the disk has left an entry's rows unchanged. Unlike `is_intact`, this hardly delays other threads."""
+    return bool(entry.gap or _decompress(entry.rows))
 
 
 def is_intact(entry: UsageEntry) -> bool:

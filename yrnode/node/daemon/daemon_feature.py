@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -70,6 +71,23 @@ class DaemonFeature:
 
     async def close(self) -> None:
         """End its tasks, and save its state."""
+
+
+def load_feature(folder: str) -> type[DaemonFeature]:
+    """Import a feature. If this Python was built without a module that it needs, such as sqlite3, it cannot start."""
+    try:
+        kind: type[DaemonFeature] = import_module(f"yrnode.features.{folder}.feature").FEATURE
+    except ImportError as e:
+        error = e
+
+        class MissingFeature(DaemonFeature):
+            name = folder
+
+            def __init__(self, context: FeatureContext) -> None:
+                raise error
+
+        return MissingFeature
+    return kind
 
 
 class FeatureSet:
