@@ -8,7 +8,7 @@ import math
 import re
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 
 from pydantic import TypeAdapter, ValidationError
@@ -19,13 +19,7 @@ from yrnode.cli.running_config import RunningConfig, find_cluster_of_other_node,
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.features.requests import request_text
-from yrnode.features.requests.cluster_search import (
-    NodeResult,
-    list_problems,
-    report_usage,
-    search_cluster,
-    search_own_node,
-)
+from yrnode.features.requests.cluster_search import list_problems, report_usage, search_cluster, search_own_node
 from yrnode.features.requests.log_search import RequestQuery, UsageQuery, join_summaries
 from yrnode.features.requests.usage_copies import list_relay_nodes
 from yrnode.features.requests.usage_entries import select_latest
@@ -33,7 +27,7 @@ from yrnode.features.requests.usage_export import encode_export, merge_export
 from yrnode.features.requests.usage_report import UsagePeriod, list_odd_midnights
 from yrnode.features.requests.usage_text import describe_gap, describe_missing_nodes, format_usage
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.model.request_summary import RequestSummary
+from yrnode.model.request_summary import RequestSummary, UsageReport
 from yrnode.relay.protocol.request_id import clean_name
 
 DEFAULT_LIMIT = 10
@@ -88,6 +82,7 @@ def _search(args: argparse.Namespace) -> int:
     query = _build_query(args)
     running = _find_own_config(args)
     relays = _list_relay_nodes(running.cluster, query)
+    period = UsagePeriod(query.since, query.until, time.time(), query.key, args.by_day)
     results = search_cluster(running, query, cancel=args.cancel)
     summary = join_summaries((results[node].summary for node in relays), query.limit)
     has_usage = any(entry.rows for result in results.values() if result.usage for entry in result.usage.entries)
@@ -96,7 +91,7 @@ def _search(args: argparse.Namespace) -> int:
         source = "relay" if query.only_open else "usage" if args.usage else "access log"
         raise CommandFailed(f"no {source} can be read; that of {node}: {error}")
     if query.usage:
-        return _print_period(args, query, summary, results, relays)
+        return _print_period(args, query, summary, report_usage(results, relays, period))
     _warn_of_nodes(summary)
     if query.id and not (summary.count or summary.open_count):
         place = "is not open" if query.only_open else "is neither open nor in the access log; it may be too old"
@@ -108,14 +103,7 @@ def _search(args: argparse.Namespace) -> int:
     return 0
 
 
-def _print_period(
-    args: argparse.Namespace,
-    query: RequestQuery,
-    summary: RequestSummary,
-    results: Mapping[str, NodeResult],
-    relays: Sequence[str],
-) -> int:
-    report = report_usage(results, relays, UsagePeriod(query.since, query.until, time.time(), query.key, args.by_day))
+def _print_period(args: argparse.Namespace, query: RequestQuery, summary: RequestSummary, report: UsageReport) -> int:
     if args.usage:
         report.gaps = [gap for gap in report.gaps if gap.lacks_tokens or query.client]
     if query.client:

@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import cast
 
 from yrnode.features.requests.log_search import RequestQuery, choose_needle, find_requests, name_key
 from yrnode.features.requests.usage_entries import (
@@ -21,7 +22,7 @@ from yrnode.model.request_summary import LoggedRequest
 from yrnode.process import access_log_reader as reader
 from yrnode.relay.protocol.latencies import OTHER, name_model
 from yrnode.relay.protocol.paths import is_inference
-from yrnode.relay.protocol.request_record import LOST
+from yrnode.relay.protocol.request_record import LOST, RequestRecord
 from yrnode.relay.protocol.token_usage import NO_COUNTS, OTHER_KEYS, count_usage, uses_tokens
 
 Rows = dict[Labels, list[int]]
@@ -40,7 +41,7 @@ def count_request(request: LoggedRequest) -> UsageCounts | None:
     """Return what a request adds to the usage, as a ledger counts it."""
     is_lost = request.outcome == LOST and is_inference(request.method, request.api)
     if uses_tokens(request.method, request.api, request.outcome, request.attempts):
-        return UsageCounts._make((*count_usage(request), int(is_lost)))
+        return UsageCounts._make((*count_usage(cast(RequestRecord, request)), int(is_lost)))
     return UsageCounts._make((*NO_COUNTS, 1)) if is_lost else None
 
 

@@ -210,4 +210,4 @@ class _UsageReader:
         for offset in self._usage.midnights:
             days = range(math.floor((until - offset) / DAY_S), math.floor((since - offset) / DAY_S), -1)
             moments += (day * DAY_S + offset for day in days[:_MAX_SPLIT_DAYS])
-        return [moment for moment in moments if moment <= until and moment % HOUR_S]
+        return [moment for moment in moments if math.isfinite(moment) and moment % HOUR_S]
