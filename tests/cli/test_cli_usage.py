@@ -202,10 +202,13 @@ async def test_a_log_that_does_not_respond_delays_the_usage_only_briefly(relays,
 async def test_a_damaged_database_is_named_and_the_copies_answer(relays):
     relays.n0.serve(create_request(NOON))
     relays.store(relays.n0, relays.n1)
+    with open_database(relays.n1.state_dir) as database:
+        database.save_sender(Sender("n0", "id", 1, NOON + 90, is_recording=True))
     shutil.rmtree(relays.n0.state_dir / "ledgers")
     (relays.n0.state_dir / FILE).write_bytes(b"not a database" * 100)
     report = await relays.report(MARCH, code=1)
     assert (sum_tokens(report), "is damaged" in report["missing_nodes"]["n0"]) == (1, True)
+    assert report["copied_nodes"] == {"n0": NOON + 90}
 
 
 async def test_an_export_restores_the_report_however_often_it_is_merged(relays):

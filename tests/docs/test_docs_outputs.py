@@ -7,7 +7,7 @@ import pytest
 from tests.support.pages import ROOT, list_code_lines, list_pages
 from yrnode.cli import cache, incidents, starts, status_tables
 from yrnode.cli.table import format_title
-from yrnode.features.requests import request_text
+from yrnode.features.requests import request_text, usage_text
 
 NODE = "ANY-NODE"
 GROUP = "ANY-GROUP"
@@ -32,7 +32,8 @@ def list_product_tables():
         status_tables.build_weight_table(status),
         status_tables.build_check_table({}),
     )
-    others = cache.RATE_TITLES, incidents.TITLES, request_text.ATTEMPT_TITLES, request_text.KEY_TITLES, starts.TITLES
+    usage = *usage_text.MODEL_TITLES, *usage_text.SUM_TITLES
+    others = cache.RATE_TITLES, incidents.TITLES, request_text.ATTEMPT_TITLES, usage, starts.TITLES
     return [*(table.columns for table in tables), *others]
 
 

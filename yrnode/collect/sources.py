@@ -102,7 +102,7 @@ def _list_daemon_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, S
         f"{name}/{path.name}": path
         for name, directory in directories.items()
         for path in _list_files(directory)
-        if path.suffix == ".json" or ".unreadable-" in path.name
+        if path.suffix == ".json" or (".unreadable-" in path.name and ".sqlite" not in path.name)
     }
     return {
         "host/processes": lambda: _join_lines(_list_processes(node.state_dir)),

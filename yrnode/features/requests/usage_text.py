@@ -9,6 +9,8 @@ from yrnode.cli.table import format_table
 from yrnode.model.request_summary import KeyUsage, LogGap, ModelUsage, UsageReport
 from yrnode.relay.protocol.token_usage import TOKEN_KINDS
 
+MODEL_TITLES = ("key", "model")
+SUM_TITLES = ("requests", *TOKEN_KINDS)
 _Row = tuple[Sequence[str], KeyUsage | ModelUsage]
 """The labels of a row, and its sums."""
 
@@ -18,7 +20,7 @@ def format_usage(report: UsageReport) -> list[str]:
     lines = [_describe_period(report)]
     if not report.keys:
         return [*lines, "no request has used tokens"]
-    by_model = _format_rows("Tokens by key and model", ("key", "model"), _list_models(report.keys))
+    by_model = _format_rows("Tokens by key and model", MODEL_TITLES, _list_models(report.keys))
     return [*lines, *by_model, *_format_days(report)]
 
 
@@ -27,7 +29,7 @@ def format_top_usage(report: UsageReport, limit: int) -> list[str]:
     keys = report.keys[:limit]
     lines = _format_rows("Tokens by key", ("key",), [((_name_key(key),), key) for key in keys])
     if len({model.model for key in report.keys for model in key.models}) > 1:
-        lines += _format_rows("Tokens by key and model", ("key", "model"), _list_models(keys))
+        lines += _format_rows("Tokens by key and model", MODEL_TITLES, _list_models(keys))
     if len(report.keys) > limit:
         lines.append(f"{len(report.keys)} keys have used tokens; --usage shows all of them")
     lines += _format_days(report)
@@ -42,7 +44,7 @@ def _describe_period(report: UsageReport) -> str:
 
 def _format_days(report: UsageReport) -> list[str]:
     rows = [((day.day, *labels), sums) for day in report.days for labels, sums in _list_models(day.keys)]
-    return _format_rows("Tokens by day", ("day", "key", "model"), rows)
+    return _format_rows("Tokens by day", ("day", *MODEL_TITLES), rows)
 
 
 def _list_models(keys: Sequence[KeyUsage]) -> list[_Row]:
@@ -57,7 +59,7 @@ def _format_rows(heading: str, labels: Sequence[str], rows: Sequence[_Row]) -> l
     """Format a table below its heading. It has a column for lost requests only if there are any."""
     if not rows:
         return []
-    titles = [*labels, "requests", *TOKEN_KINDS, "lost"]
+    titles = [*labels, *SUM_TITLES, "lost"]
     width = len(titles) if any(sums.lost_requests for _, sums in rows) else len(titles) - 1
     cells = [[*names, sums.requests, *_format_tokens(sums), sums.lost_requests][:width] for names, sums in rows]
     return ["", f"{heading}:", *format_table(titles[:width], cells)]

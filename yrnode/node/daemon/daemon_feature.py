@@ -80,13 +80,13 @@ def load_feature(folder: str) -> type[DaemonFeature]:
     except ImportError as e:
         error = e
 
-        class MissingFeature(DaemonFeature):
+        class UnloadedFeature(DaemonFeature):
             name = folder
 
             def __init__(self, context: FeatureContext) -> None:
                 raise error
 
-        return MissingFeature
+        return UnloadedFeature
     return kind
 
 
