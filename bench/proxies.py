@@ -141,6 +141,8 @@ def build_relay_command(settings: RelaySettings, python: Path, source: Path) -> 
     """Return the command of another relay. It leaves out the settings at their default, which it may lack."""
     defaults = {field.name: field.default for field in fields(settings)}
     known = {name: value for name, value in asdict(settings).items() if value != defaults[name]}
+    if not (source / "yrnode/relay/ledger_keeper.py").exists():
+        del known["node_run_dir"], known["state_dir"]
     variables = map("=".join, {**ALLOCATOR, "PYTHONPATH": ""}.items())
     script = source / "yrnode/relay/__main__.py"
     return ["env", *variables, str(python), "-s", str(script), json.dumps(known)]

@@ -11,6 +11,7 @@ from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
+from yrnode.model.relay_losses import RequestGap
 from yrnode.model.traffic import STEPS, ClientTraffic, Flow, NodeTraffic, RelayCounts, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
@@ -165,6 +166,12 @@ def test_a_median_beyond_the_last_bound_is_that_bound():
 def format_traffic(**reports):
     lines = format_tables(*list_traffic_tables(build_traffic(CLUSTER, reports)))
     return [" ".join(line.split()) for line in lines if line and not line.isupper()]
+
+
+def test_a_gap_has_a_row_with_its_node_and_its_requests():
+    report = NodeTraffic({}, {}, gaps=(RequestGap(1000.0, 1005.0, "crash", 8),))
+    [row] = [line for line in format_traffic(a=report) if "died" in line]
+    assert (row[:2], row[-18:]) == ("a ", "(lost requests: 8)")
 
 
 def test_of_many_groups_only_those_with_errors_or_waiting_requests_have_a_row():

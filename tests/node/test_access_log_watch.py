@@ -10,6 +10,7 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.request_records import create_stream
 from yrnode.explain.status.logged_traffic import HISTORY_S
 from yrnode.features.requests.log_search import RequestQuery, search_log
+from yrnode.model.relay_losses import RelayLosses, RequestGap
 from yrnode.model.traffic import FAILED_REQUESTS, STEP_S, WINDOW_S, NodeTraffic
 from yrnode.node.reporting.access_log_watch import INCOMPLETE, NOT_READ, AccessLogFollower, AccessLogWatch
 from yrnode.relay.protocol.access_log import FILE, append_lines
@@ -83,6 +84,28 @@ async def test_a_log_that_is_unread_unreadable_or_incomplete_gives_its_reason_an
     watch.state.dropped_access_lines = {"disk": 6}
     await watch.observe()
     assert report() == INCOMPLETE
+
+
+async def test_the_gaps_of_the_ledgers_are_reported_and_only_missing_records_hide_the_figures(watch):
+    async def report(cause, age_s):
+        until = time.time() - age_s
+        watch.state.relay_losses = RelayLosses({"ledger/0": RequestGap(until - 1, until, cause, 2)})
+        await watch.observe()
+        found = watch.extend_report(NodeTraffic({}, {}), time.time())
+        return [gap.cause for gap in found.gaps], found.log_problem
+
+    assert await report("disk", HISTORY_S + 1) == ([], "")
+    assert await report("off", WINDOW_S + 1) == ([], "")
+    assert await report("crash", 0) == (["crash"], "")
+    assert await report("disk", 0) == (["disk"], INCOMPLETE)
+
+
+def test_the_missed_lines_of_an_earlier_release_are_a_gap(tmp_path):
+    now = time.time()
+    line = to_json(create_stream(time=now - 5)).removesuffix(b"}") + b',"missed":[2,%f,%f]}\n' % (now - 9, now - 8)
+    append_lines(tmp_path, 1 << 20, line)
+    assert AccessLogFollower(tmp_path).read(now).gap_until == pytest.approx(now - 8, abs=0.001)
+    assert [gap.reason.endswith("logged: 2)") for gap in search_log(tmp_path, "n0", RequestQuery(1)).gaps] == [True]
 
 
 async def test_a_secret_in_a_failed_request_is_redacted(watch, tmp_path):

@@ -26,14 +26,13 @@ from tests.support.access_log import (
 )
 from tests.support.cluster_file import cluster_file
 from tests.support.freezable_mount import FreezableMount
-from tests.support.relay import relay_before
+from tests.support.relay import create_settings, relay_before
 from tests.support.streams import TEXT
 from tests.support.waiting import scale, until
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import parse_cluster_file
 from yrnode.deploy.hosts.own_files import list_data_entries
 from yrnode.relay import request_log
-from yrnode.relay.protocol import line_writer
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines, list_log_files
 from yrnode.relay.protocol.messages import NODE_HEADER
 from yrnode.relay.protocol.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
@@ -180,15 +179,17 @@ async def test_a_flood_of_wrong_keys_hides_no_other_request(monkeypatch, tmp_pat
     monkeypatch.setattr(request_log, "LINES_PER_S", 0.001)
     output = tmp_path / "relay.log"
     with output.open("w") as file, contextlib.redirect_stdout(file):
-        log = request_log.RequestLog()
+        log = request_log.RequestLog(create_settings("", str(tmp_path)))
+        log.start()
         log.update({"directory": str(tmp_path), "max_bytes": 1 << 20})
         for end in [(401, REFUSED, "invalid_api_key")] * 50 + [(502, LOST, "stream_lost")] * 4:
-            log.add(RequestRecord("id", 0.0, "127.0.0.1", status=end[0], outcome=end[1], code=end[2]))
+            log.add(0, RequestRecord("id", 0.0, "127.0.0.1", status=end[0], outcome=end[1], code=end[2]), "", ())
         await until(lambda: "not logged: 47 invalid_api_key, 1 stream_lost" in output.read_text())
     codes = [line.split()[-1] for line in output.read_text().splitlines()[:-1]]
     assert codes == ["invalid_api_key"] * 3 + ["stream_lost"] * 3
     assert [each["status"] for each in await wait_for_entries(tmp_path, 7)] == [401] * 3 + [502] * 4
     assert log.report_drops() == {"flood": 47, "disk": 0, "error": ""}
+    log.close()
 
 
 def test_processes_rotate_one_log_within_its_limit_and_lose_only_the_oldest_lines(tmp_path):
@@ -226,6 +227,14 @@ def test_a_link_in_place_of_the_log_is_not_followed(tmp_path):
     assert not (tmp_path / "foreign").exists()
 
 
+@pytest.mark.parametrize("torn", [b'{"id":"cut', b"\0\0\0"])
+def test_a_line_after_a_torn_one_begins_anew(tmp_path, torn):
+    (tmp_path / FILE).write_bytes(torn)
+    for _ in range(2):
+        append_lines(tmp_path, 1 << 20, b"{}\n")
+    assert (tmp_path / FILE).read_bytes() == torn + b"\n{}\n{}\n"
+
+
 async def test_a_full_disk_costs_only_whole_lines_which_are_counted(tmp_path):
     async def has_counted_all():
         return len(read_access_log(tmp_path)) + await count_dropped_lines(relay, "disk") == 10
@@ -250,7 +259,7 @@ async def test_a_full_disk_costs_only_whole_lines_which_are_counted(tmp_path):
 @pytest.mark.parametrize("kind", ["ext4", "fuse"])
 async def test_a_frozen_log_dir_delays_no_stream(tmp_path, kind):
     """The relay's own log is there too. A refusal and a malformed request each write to it."""
-    count = line_writer.MAX_WAITING_LINES + line_writer.BATCH_LINES + 1
+    count = request_log.MAX_WAITING_BYTES // 500
 
     async def send_refused(count):
         for _ in range(count):

@@ -22,7 +22,7 @@ OPEN = Access()
 
 
 def create_balancer(kind, models, away="", **state):
-    balancer = Balancer(create_settings("" if kind == "relay" else "http://router", "/run", port=1))
+    balancer = Balancer(create_settings("" if kind == "relay" else "http://router", "", port=1))
     backends = [{"url": f"http://{group}", "group": group} for group in models if group not in away]
     state = {"has_custom_router": kind == "command", **state}
     balancer.update(create_state() | {"router_kind": kind, "models": models, "backends": backends, **state})

@@ -9,18 +9,17 @@ from aiohttp import web
 
 from tests.relay.test_guard import create_rules, group
 from tests.relay.test_retries import create_error, relay_before_ranks
-from tests.support.access_log import count_dropped_lines, wait_for_entries
 from tests.support.relay import relay_before
 from tests.support.request_records import create_stream
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from tests.support.waiting import until
 from yrnode.fake_vllm.replies import DONE
-from yrnode.features.requests.log_search import RequestQuery, search_log
 from yrnode.injected.middleware import journal, marks, switch
 from yrnode.injected.middleware.token_meter import MeteredResponse, TokenMeter
 from yrnode.relay.protocol import token_usage
 from yrnode.relay.protocol.client_key import NAMED_KEY_PREFIX, hash_key
-from yrnode.relay.protocol.token_usage import OTHER_KEYS, UsageTotals, join_rows
+from yrnode.relay.protocol.latencies import name_model
+from yrnode.relay.protocol.token_usage import OTHER_KEYS, UsageTotals, count_usage, join_rows
 from yrnode.relay.response_tokens import TokenCounts, combine_counts, parse_rank_counts
 from yrnode.telemetry.gauges import Gauges
 
@@ -232,7 +231,7 @@ def test_the_rows_are_bounded_and_no_count_moves(monkeypatch):
         ("d", "m"),
         ("b", "m"),
     ):
-        totals.add(create_stream(key_name=key, model=model), [["m"]])
+        totals.add(key, name_model(model, [["m"]]), count_usage(create_stream()))
     requests = {(row.key, row.model): row.requests for row in totals.build_report()}
     assert requests == {("a", "m"): 1, ("a", "other"): 2, ("b", "m"): 2, (OTHER_KEYS, "m"): 2}
 
@@ -270,25 +269,3 @@ async def test_the_metrics_have_1000_keys_from_two_processes_and_never_decrease(
                 ("yrnode_key_tokens_total", "completion", 2 * count): 1000,
                 ("yrnode_key_uncounted_requests_total", "cached", count): 1000,
             }
-
-
-@pytest.mark.parametrize(
-    "settings", [{"max_bytes": 0}, {"directory": "/dev/null/absent"}], ids=["off", "failing disk"]
-)
-async def test_the_log_reports_the_requests_that_it_has_missed(tmp_path, settings):
-    working = {"directory": str(tmp_path), "max_bytes": 1 << 20}
-    async with relay_before_ranks(stream_from_rank) as relay:
-        await relay.publish(access_log=working | settings)
-        await asyncio.gather(relay.stream(), relay.stream())
-
-        async def are_dropped():
-            return "max_bytes" in settings or await count_dropped_lines(relay, "disk") == 2
-
-        await relay.wait_for_records(2)
-        await until(are_dropped)
-        await relay.publish(access_log=working)
-        await relay.stream()
-        [entry] = await wait_for_entries(tmp_path, 1)
-    summary = search_log(tmp_path, "n0", RequestQuery(1))
-    assert (summary.count, [gap.reason.endswith("logged: 2)") for gap in summary.gaps]) == (1, [True])
-    assert search_log(tmp_path, "n0", RequestQuery(1, since=entry["time"])).gaps == []

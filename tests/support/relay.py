@@ -23,13 +23,16 @@ from yrnode.programs.relay import program
 from yrnode.programs.router.relay_health import exchange_state
 from yrnode.relay.access import Access
 from yrnode.relay.body_analysis import analyze_body
-from yrnode.relay.protocol import messages
+from yrnode.relay.protocol import ledger, messages
 from yrnode.relay.protocol.request_record import RequestRecord
 from yrnode.store.codec import load_record
 
 
 def create_settings(router_url: str, run_dir: str, **changes: object) -> messages.RelaySettings:
     own = {"host": "127.0.0.1", "port": allocate_ports(1), "processes": 1, "sends_tickets": True}
+    own |= {"node_run_dir": f"{run_dir}/run", "state_dir": f"{run_dir}/state"}
+    if run_dir:
+        Path(run_dir, "run", ledger.DIRECTORY).mkdir(parents=True, exist_ok=True)
     values = {key: value for key, value in Relay() if key not in ("router_port", "tls", "fair_queue")} | own | changes
     return messages.RelaySettings(router_url=router_url, run_dir=run_dir, **values)
 

@@ -15,6 +15,7 @@ from yrnode.explain.status.logged_traffic import select_failed_requests
 from yrnode.model.grouping import group_pairs
 from yrnode.model.npu import NodeNpus
 from yrnode.model.traffic import (
+    SHOWN_GAPS,
     STEP_S,
     WINDOW_S,
     ClientTraffic,
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
         FailedRequestJson,
         RelayCountsJson,
         Relays,
+        RequestGapJson,
         TrafficFiguresJson,
         TrafficJson,
         TrafficStepJson,
@@ -82,6 +84,7 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         "clients": _build_client_figures(clients, total, held) if clients else None,
         "error_responses_per_s": _round(clients.errors) if clients else None,
         "relays": build_relays(reports),
+        "gaps": _build_gaps(known),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
         "missing_logs": {node: report.log_problem for node, report in known.items() if report.log_problem},
     }
@@ -107,6 +110,20 @@ def find_busiest_client(reports: Reports) -> BusiestClientJson | None:
 def build_relays(reports: Reports) -> Relays:
     known = ((node, report.relay) for node, report in sorted(reports.items()) if not isinstance(report, str))
     return {node: cast("RelayCountsJson", asdict(counts)) for node, counts in known if counts}
+
+
+def _build_gaps(reports: Mapping[str, NodeTraffic]) -> list[RequestGapJson]:
+    gaps = [(node, gap) for node, report in reports.items() for gap in report.gaps]
+    return [
+        {
+            "node": node,
+            "since": format_timestamp(gap.since),
+            "until": format_timestamp(gap.until),
+            "cause": gap.cause,
+            "requests": gap.requests,
+        }
+        for node, gap in sorted(gaps, key=lambda pair: pair[1].until, reverse=True)[:SHOWN_GAPS]
+    ]
 
 
 def _sum_clients(cluster: Cluster, reports: Reports) -> Flow | None:

@@ -18,10 +18,15 @@ from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
     from yrnode.interface.status import CheckJson, ProgressJson, StatusJson, WeightsJson
-    from yrnode.interface.traffic import TrafficFiguresJson, TrafficJson
+    from yrnode.interface.traffic import RequestGapJson, TrafficFiguresJson, TrafficJson
 
 RECENT_FAILURE = timedelta(hours=1)
 """How long a failure stays in the table. An older one is shown only by `yrnode status COMPONENT`."""
+_GAP_TEXTS = {
+    "crash": "tokens, because a process of the relay died (lost requests: {})",
+    "reboot": "records and tokens, because the machine or its container went down (lost requests: {})",
+    "disk": "records, because the access log's disk failed (requests not logged: {})",
+}
 
 
 @dataclass(frozen=True)
@@ -67,11 +72,18 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "TTFT", "TPOT", "KV cache"
     yield StatusTable(("last minute", *columns), rows)
     yield build_relay_table(traffic["relays"])
+    # Delete the default in 0.9.0: a daemon of 0.7.0 reports no gaps.
+    yield StatusTable(("gap at", "from", "until", "missing"), list(map(_format_gap, traffic.get("gaps", ()))))
     if busiest := traffic.get("busiest_client"):
         yield StatusTable(("busiest client", "open requests"), [(busiest["client"], busiest["requests"])])
     logs = {f"the clients of {node}": reason for node, reason in traffic["missing_logs"].items()}
     by_reason = group_pairs((reason, name) for name, reason in (traffic["missing_nodes"] | logs).items())
     yield StatusTable(("not counted", "reason"), [(shorten_names(nodes), why) for why, nodes in by_reason.items()])
+
+
+def _format_gap(gap: RequestGapJson) -> tuple[str, ...]:
+    since, until = (format_local_time(time, gap["until"]) for time in (gap["since"], gap["until"]))
+    return gap["node"], since, until, _GAP_TEXTS.get(gap["cause"], gap["cause"]).format(gap["requests"])
 
 
 def _select_shown_groups(groups: Mapping[str, TrafficFiguresJson]) -> list[str]:

@@ -30,7 +30,9 @@ class RelayCountsJson(TypedDict):
     delayed: Annotated[int, Doc("completed requests that waited or were retried before their response began")]
     resumed: Annotated[int, Doc("completed streams that were resumed after an interruption")]
     refused: Annotated[int, Doc("requests rejected because of a limit, or as poison requests")]
-    lost: Annotated[int, Doc("streams that could not continue, and requests that only got errors")]
+    lost: Annotated[
+        int, Doc("streams that could not continue, and requests that only got errors or whose process died")
+    ]
     waiting: Annotated[int, Doc("requests that are waiting in the relay")]
     queued: Annotated[int, Doc("further requests that its fair queue keeps, because all ranks are full")]
 
@@ -44,6 +46,20 @@ ErrorResponses = Annotated[
     float | None,
     Doc("error responses to clients per second; null unless every active relay has logged them"),
 ]
+
+
+class RequestGapJson(TypedDict):
+    node: Annotated[str, Doc("the node of the relay")]
+    since: Annotated[str, Doc("the beginning of the period in which the requests have arrived")]
+    until: Annotated[str, Doc("its end")]
+    cause: Annotated[
+        str,
+        Doc(
+            "`crash`: a process died, so the tokens of its open requests are unknown. `reboot`: the last records and "
+            "tokens before a power cut are missing. `disk`: the access log lacks records, but the usage is complete"
+        ),
+    ]
+    requests: Annotated[int, Doc("the lost requests, or with `disk` the missing records")]
 
 
 class BusiestClientJson(TypedDict):
@@ -68,6 +84,7 @@ class TrafficJson(TypedDict):
     ]
     error_responses_per_s: ErrorResponses
     relays: Relays
+    gaps: Annotated[list[RequestGapJson], Doc("the ten newest periods of the last hour that lack records or tokens")]
     busiest_client: NotRequired[
         Annotated[BusiestClientJson, Doc("only in the status of the control socket, while requests are `queued`")]
     ]

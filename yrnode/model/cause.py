@@ -26,6 +26,7 @@ class Reason(OpenEnum):
     EXITED = "exited"  # a process exited without a request
     KILLED = "killed"  # by a signal that yrnode did not send
     OUT_OF_MEMORY = "out-of-memory"  # killed by the kernel; only in reports, no decision depends on it
+    RELAY_CRASHED = "relay-crashed"  # one process of a relay has died, and the relay goes on serving
     CHECK_FAILED = "check-failed"  # a check failed as often as its threshold allows
     HUNG = "hung"  # the process runs, but does no work
     MODEL_COLLAPSED = "model-collapsed"  # `rank.answers` gets wrong answers to several probes, or from a cache

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from yrnode.model.cause import Cause
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, WallTime, truncate_fields
 from yrnode.model.message import Message, place_on_node
@@ -64,6 +64,11 @@ class Incident:
     def __post_init__(self) -> None:
         if not self.culprits:
             raise ValueError("an incident needs a culprit")
+
+    @property
+    def interrupts(self) -> bool:
+        """Whether its target is down. A relay replaces a dead process while it serves."""
+        return self.culprits[0].reason is not Reason.RELAY_CRASHED
 
     @property
     def origin(self) -> str:

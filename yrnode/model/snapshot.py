@@ -10,6 +10,7 @@ from yrnode.model.facts import Facts, FactView, WriteRejection
 from yrnode.model.incident import Incident, IncidentSummary, LateFault
 from yrnode.model.message import Message
 from yrnode.model.npu import NpuSample
+from yrnode.model.relay_losses import RelayCrash, RelayLosses, RequestGap
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus
@@ -62,6 +63,11 @@ class NodeView(FactView):
     # TrafficWatch
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
     """The last samples, oldest first: their time, and the count of each group that was known."""
+    # LedgerWatch
+    relay_losses: RelayLosses = field(default_factory=RelayLosses)
+    pending_gaps: tuple[RequestGap, ...] = ()
+    """The lines that wait for the access log."""
+    relay_crashes: tuple[RelayCrash, ...] = ()
     # RelayLink
     relay_counts: RelayCounts | None = None
     relay_usage: tuple[RelayUsage, ...] = ()

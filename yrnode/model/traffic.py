@@ -6,12 +6,15 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 
+from yrnode.model.relay_losses import RequestGap
+
 MAX_GAP_S = 15.0
 """A busy node may miss a sample, and a queue may be empty for a moment."""
 WINDOW_S = 60.0
 STEP_S = 30.0
 """The length of one step of the history."""
 STEPS = 120
+SHOWN_GAPS = 10
 FAILED_REQUESTS = 10
 """How many failed requests are shown."""
 
@@ -207,6 +210,8 @@ class NodeTraffic:
     failed_count: int = 0
     """The failed requests of the last hour."""
     failed_requests: tuple[FailedRequest, ...] = ()
+    gaps: tuple[RequestGap, ...] = ()
+    """The newest ones of the last hour."""
     unmeasured_steps: tuple[int, ...] = ()
     """The positions of the steps of `history` in which the daemon has not run all the time."""
     recorded_groups: tuple[str, ...] = ()

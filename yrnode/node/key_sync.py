@@ -95,7 +95,7 @@ class KeySync:
         It is empty while a restart could bring a revoked key back, so that no `revoke` succeeds.
         """
         state = self.node_state
-        relay = next((view for view in state.components.values() if view.spec.is_relay), None)
+        relay = state.find_relay()
         if relay is None or self.has_unsaved_revocation:
             return ""
         return state.relay_keys if relay.state in WITH_PROCESS else self.known.digest

@@ -64,6 +64,9 @@ class NodeState(NodeView):
     cache_keys: CacheKeys | None = None
     """This node's copy of the access keys that the cluster has generated."""
 
+    def find_relay(self) -> ComponentView | None:
+        return next((view for view in self.components.values() if view.spec.is_relay), None)
+
     # redaction
 
     def redact_cause(self, cause: Cause) -> Cause:

@@ -175,8 +175,9 @@ class Instance:
         """End all processes: SIGTERM, and after `grace_s` SIGKILL. Returns those that remain `kill_s` later."""
         processes = await self.record_leftovers()
         is_loading = not self.record.ready_at
-        remaining = await termination.terminate_processes(processes, self.list_processes, grace_s, repeat=is_loading)
-        return await termination.kill_processes(remaining, self.list_processes, kill_s)
+        return await termination.end_processes(
+            processes, self.list_processes, grace_s, kill_s, repeat=is_loading, is_relay=self.spec.is_relay
+        )
 
     async def kill(self, delay_s: float = 0.0) -> list[ProcessInfo]:
         """End all processes without a graceful shutdown. Returns those that remain.

@@ -10,9 +10,11 @@ from collections.abc import Callable, Iterable
 
 from yrnode.process.pidfd import send_signal, use_pidfd
 from yrnode.process.process_table import ProcessInfo, is_running, read_argv
+from yrnode.relay.protocol.messages import ABORT_SIGNAL
 from yrnode.util.loop_monitor import get_running_time
 
 KILL_TIMEOUT_S = 5.0
+_ABORT_TIMEOUT_S = 3.0
 _KILL_PERIOD_S = 0.5
 _REPEAT_PERIOD_S = 1.0
 _TRACKER_TIMEOUT_S = 0.3
@@ -25,10 +27,22 @@ long."""
 
 
 async def end_processes(
-    processes: list[ProcessInfo], find: FindProcesses, grace_s: float, kill_s: float = KILL_TIMEOUT_S
+    processes: list[ProcessInfo],
+    find: FindProcesses,
+    grace_s: float,
+    kill_s: float = KILL_TIMEOUT_S,
+    *,
+    repeat: bool = False,
+    is_relay: bool = False,
 ) -> list[ProcessInfo]:
-    """End `processes`, which `find` has returned, until it returns none. Returns those that remain."""
-    return await kill_processes(await terminate_processes(processes, find, grace_s), find, kill_s)
+    """End `processes`, which `find` has returned, until it returns none. Returns those that remain.
+
+    `repeat`: see `terminate_processes`. A relay gets a moment more, to end its requests with an error.
+    """
+    remaining = await terminate_processes(processes, find, grace_s, repeat=repeat)
+    if remaining and is_relay:
+        remaining = await terminate_all(remaining, find, _ABORT_TIMEOUT_S, ABORT_SIGNAL)
+    return await kill_processes(remaining, find, kill_s)
 
 
 async def terminate_processes(
@@ -54,9 +68,11 @@ async def terminate_processes(
         signal_processes([p for p in remaining if p.pid in leaders], signal.SIGTERM)
 
 
-async def terminate_all(processes: list[ProcessInfo], find: FindProcesses, grace_s: float) -> list[ProcessInfo]:
-    """Send SIGTERM to each process, because their leader may hang. Returns those that remain after `grace_s`."""
-    signal_processes(processes, signal.SIGTERM)
+async def terminate_all(
+    processes: list[ProcessInfo], find: FindProcesses, grace_s: float, number: int = signal.SIGTERM
+) -> list[ProcessInfo]:
+    """Send a signal to each process, because their leader may hang. Returns those that remain after `grace_s`."""
+    signal_processes(processes, number)
     return await _wait_for_exit(find, get_running_time() + grace_s, _are_stopped)
 
 

@@ -33,8 +33,8 @@ sys.path.append(sys.path.pop(0))
 
 from yrnode.relay.heap import keep_spare_memory
 from yrnode.relay.protocol.instances import list_instance_sockets
-from yrnode.relay.protocol.line_writer import open_output
-from yrnode.relay.protocol.messages import RelaySettings
+from yrnode.relay.protocol.line_writer import LineWriter
+from yrnode.relay.protocol.messages import ABORT_SIGNAL, RelaySettings
 from yrnode.relay.protocol.tls import share_tls_buffer
 from yrnode.relay.server import serve
 from yrnode.relay.shared_parts import SharedParts
@@ -52,7 +52,7 @@ class _PlacesOnly(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self._output = open_output(sys.stderr.fileno())
+        self._output = LineWriter(sys.stderr.fileno())
         self._clock = logging.Formatter()
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -157,6 +157,8 @@ def _is_listening(path: Path) -> bool:
 
 def main(settings: RelaySettings) -> int:
     warnings.simplefilter("ignore")
+    # All processes get it, but only those with requests handle it.
+    signal.signal(ABORT_SIGNAL, signal.SIG_IGN)
     # A core dump would have prompts.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)

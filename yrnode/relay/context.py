@@ -21,13 +21,13 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.keep_alive import KeepAlive
 from yrnode.relay.permits import Permits
-from yrnode.relay.protocol.latencies import LatencyTotals
+from yrnode.relay.protocol.latencies import LatencyTotals, name_model
 from yrnode.relay.protocol.messages import NO_ROUTER, NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
-from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
+from yrnode.relay.protocol.request_record import COMPLETED, REFUSED, REJECTED, RequestRecord
 from yrnode.relay.protocol.sample import RecordSampler
 from yrnode.relay.protocol.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.protocol.tls import RenewableContext
-from yrnode.relay.protocol.token_usage import UsageTotals
+from yrnode.relay.protocol.token_usage import NO_COUNTS, UsageTotals, count_usage, counts_as_lost
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
@@ -35,10 +35,10 @@ from yrnode.relay.request_log import RequestLog
 from yrnode.relay.request_trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.running_requests import CancelRequest, describe_running
+from yrnode.relay.saved_messages import SavedCounts
 from yrnode.relay.state_updates import StateUpdates
 
 MAX_BLOCKED_REQUESTS = 16
-_GAUGES = ("waiting", "queued")
 
 
 @dataclass
@@ -48,8 +48,8 @@ class RelayContext:
     balancer: Balancer
     queue: FairQueue
     http: aiohttp.ClientSession
+    counts: SavedCounts
     updates: StateUpdates = field(default_factory=StateUpdates)
-    counts: Counter[str] = field(default_factory=Counter)
     blocked_requests: deque[tuple[float, BlockedRequest]] = field(
         default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
     )
@@ -63,13 +63,13 @@ class RelayContext:
     """
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
     answers: RankAnswers = field(default_factory=RankAnswers)
-    log: RequestLog = field(default_factory=RequestLog)
     latencies: LatencyTotals = field(default_factory=LatencyTotals)
     usage: UsageTotals = field(default_factory=UsageTotals)
     sampler: RecordSampler = field(default_factory=RecordSampler)
     running: dict[RequestTrace, CancelRequest] = field(default_factory=dict)
     """The inference requests whose records have not ended."""
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
+    log: RequestLog = field(init=False)
     keep_alive: KeepAlive = field(init=False)
     bodies: BodyBudget = field(init=False)
     budget: RetryBudget = field(init=False)
@@ -79,6 +79,7 @@ class RelayContext:
     _background: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
+        self.log = RequestLog(self.settings)
         self.keep_alive = KeepAlive(lambda: self.balancer.table.cors_rules)
         self.bodies = BodyBudget(self.settings)
         self.budget = RetryBudget(self.settings.processes, time.monotonic())
@@ -120,37 +121,59 @@ class RelayContext:
         """Record a request that is refused on arrival."""
         get_trace(request).record_end(REFUSED, error.status, error.code)
 
+    def record_acceptance(self, trace: RequestTrace) -> None:
+        """Add an admitted request to the ledger, as far as it is known."""
+        if not trace.is_routine:
+            trace.is_accepted = True
+            record = trace.copy_record() if trace.reveals_key else trace.record
+            self.log.add_open(id(trace), record, name_model(record.model, self.balancer.table.models.values()))
+
     def finish_record(self, request: web.Request) -> None:
         """Complete the record of an ended request, and add it to the logs, the counters and the daemon's sample."""
         trace = get_trace(request)
         self.running.pop(trace, None)
         record = trace.finish(has_stages=self.balancer.table.has_stages)
-        self.log.add(record, is_routine=trace.is_routine)
+        if not trace.is_routine:
+            self._account_for(trace)
+        elif record.code:
+            self.log.print_failure(record)
         if is_test_request(request):
             return
         self._count_outcome(record)
-        if trace.uses_tokens and not trace.is_routine:
-            self.usage.add(record, self.balancer.table.models.values())
         if record.is_inference or _is_from_client(request):
             self.latencies.add(record, self.balancer.table.models.values())
             self.sampler.add(record)
 
+    def _account_for(self, trace: RequestTrace) -> None:
+        record = trace.record
+        model = name_model(record.model, self.balancer.table.models.values())
+        is_lost = counts_as_lost(record.method, record.api, record.outcome)
+        counts: tuple[int, ...] = (*NO_COUNTS, 1) if is_lost else ()
+        if trace.uses_tokens:
+            usage = count_usage(record)
+            self.usage.add(record.key_name, model, usage)
+            counts = (*usage, int(is_lost))
+        self.log.add(id(trace), record, model, counts)
+
     def _count_outcome(self, record: RequestRecord) -> None:
         """Increment the counters of `RelayCounts`. A health check that finds no router is not a refusal."""
         if record.outcome == REFUSED and record.code != NO_ROUTER:
-            self.counts["refused"] += 1
+            self.counts.add("refused")
             self.refusals[record.code] += 1
             self.saturation.record_refusal(record.code, time.monotonic())
-        elif record.is_inference and record.outcome == LOST:
-            self.counts["lost"] += 1
+        elif counts_as_lost(record.method, record.api, record.outcome):
+            self.counts.add("lost")
         elif record.is_inference and record.outcome in (COMPLETED, REJECTED):
-            self.counts["answered"] += 1
-            self.counts["delayed"] += record.was_delayed
-            self.counts["resumed"] += record.was_resumed
+            self.counts.add("answered")
+            if record.was_delayed:
+                self.counts.add("delayed")
+            if record.was_resumed:
+                self.counts.add("resumed")
 
     def add_totals(self, report: RelayReport) -> None:
         """Continue the counters of a process that has ended, so that the relay's metrics do not fall."""
-        self.counts.update({name: count for name, count in report["counts"].items() if name not in _GAUGES})
+        for name in self.counts.read():
+            self.counts.add(name, report["counts"].get(name, 0))
         self.refusals.update(report["refusals"])
         self.latencies.add_report(report["latencies"])
         self.usage.add_report(report["usage"])
@@ -165,7 +188,7 @@ class RelayContext:
         oldest = time.monotonic() - self.settings.refuse_for
         waiting = sum(map(len, self.waiting.values()))
         return {
-            "counts": {**self.counts, "waiting": waiting, "queued": self.queue.length},
+            "counts": {**self.counts.read(), "waiting": waiting, "queued": self.queue.length},
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
             "reached_limits": self.saturation.list_reached_limits(time.monotonic()),

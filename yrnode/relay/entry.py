@@ -33,7 +33,7 @@ from yrnode.relay.guard import EntryGuard
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.protocol.request_id import ID_HEADER
-from yrnode.relay.protocol.request_record import LOST
+from yrnode.relay.protocol.request_record import CANCELLED, LOST
 from yrnode.relay.request_trace import get_trace, is_test_request
 from yrnode.util.loop_monitor import get_running_time
 
@@ -61,13 +61,15 @@ class RelayEntry:
         self.answered_at = -math.inf
         self.is_leaving = False
         """Whether each response closes its connection, so that the client's next request reaches another process."""
+        self.last_error: RelayError | None = None
+        """Why the process cuts the requests that are left at its end."""
 
     async def create_runner(self) -> web.BaseRunner:
         """Create the HTTP server, which does not listen by itself."""
         app = web.Application()
         app.router.add_route("*", "/{path:(?s:.*)}", self._record_request, expect_handler=_postpone_continue)
         app.on_response_prepare.append(self._add_cors_to_error)
-        app.on_response_prepare.append(_add_request_id)
+        app.on_response_prepare.append(self._add_request_id)
         app.on_response_prepare.append(self._close_if_leaving)
         # An application's own runner cannot create another protocol.
         application = web.AppRunner(app)
@@ -82,6 +84,10 @@ class RelayEntry:
         trace = get_trace(request)
         try:
             response = await self._handle_request(request)
+        except asyncio.CancelledError:
+            if self.last_error and trace.record.outcome == CANCELLED and not trace.record.code:
+                trace.record_end(LOST, self.last_error.status, self.last_error.code)
+            raise
         except Exception:
             trace.record_end(LOST, HTTPStatus.INTERNAL_SERVER_ERROR.value, "internal_error")
             raise
@@ -104,7 +110,10 @@ class RelayEntry:
                 if (answer := await answer_itself(context, request, access)) is not None:
                     add_cors_headers(request, answer, context.balancer.table.cors_rules)
                     return answer
+                if not request.content.is_eof():
+                    context.record_acceptance(get_trace(request))
                 client = await self._receive_request(request, access, sizes)
+                context.record_acceptance(client.trace)
             except RelayError as e:
                 context.record_refusal(request, e)
                 return e.create_response(request.path)
@@ -174,18 +183,20 @@ class RelayEntry:
         if response.status >= HTTPStatus.BAD_REQUEST:
             add_cors_headers(request, response, self._context.balancer.table.cors_rules)
 
+    async def _add_request_id(self, request: web.Request, response: web.StreamResponse) -> None:
+        trace = get_trace(request)
+        earlier_id = trace.record.id
+        trace.record_headers(response.status, response.headers)
+        if trace.record.id != earlier_id and trace.is_accepted:
+            self._context.record_acceptance(trace)
+        # The package `anthropic` reads only the second header.
+        response.headers[ID_HEADER] = response.headers["Request-Id"] = trace.record.id
+        expose_header(response, ID_HEADER)
+
     async def _close_if_leaving(self, _: web.Request, response: web.StreamResponse) -> None:
         if self.is_leaving:
             response.force_close()
             response.headers["Connection"] = "close"
-
-
-async def _add_request_id(request: web.Request, response: web.StreamResponse) -> None:
-    trace = get_trace(request)
-    trace.record_headers(response.status, response.headers)
-    # The package `anthropic` reads only the second header.
-    response.headers[ID_HEADER] = response.headers["Request-Id"] = trace.record.id
-    expose_header(response, ID_HEADER)
 
 
 async def _await_data(request: web.Request) -> bytes:

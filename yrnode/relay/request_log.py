@@ -1,4 +1,7 @@
-"""Write each ended request to the access log, and to the relay's own log if it was lost or refused."""
+"""Write each request to the ledger and the access log, and to the relay's own log if it was lost or refused.
+
+A line waits in the ledger until a thread has written it, so it outlasts a full disk and the death of the process.
+"""
 
 from __future__ import annotations
 
@@ -7,24 +10,32 @@ import sys
 import threading
 import time
 from collections import Counter
+from dataclasses import fields
 from http import HTTPStatus
-from pathlib import Path
+from operator import attrgetter
 
-import msgspec
+from msgspec import Raw
 
-from yrnode.relay.protocol.access_log import MISSED_KEY, MissedLines, append_lines
-from yrnode.relay.protocol.line_writer import LineWriter, open_output
-from yrnode.relay.protocol.messages import AccessLogSettings, DroppedLines
+from yrnode.relay.ledger_keeper import LedgerKeeper
+from yrnode.relay.protocol.access_log import BATCH_LINES, encode_record, write_batch
+from yrnode.relay.protocol.journal import FIRST_FIELDS, NO_LINE, EndedRequest, GapCause, OpenedRequest
+from yrnode.relay.protocol.line_writer import LineWriter
+from yrnode.relay.protocol.messages import AccessLogSettings, DroppedLines, RelaySettings
 from yrnode.relay.protocol.request_id import shorten_id
-from yrnode.relay.protocol.request_record import AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import RequestRecord
 
 BURST_LINES = 2048
 """How many lines with one error code are logged at once. An outage ends all waiting requests together."""
 LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
 ACCESS_BATCH_S = 0.2
-"""How long access log lines are collected. Encoding and writing them together costs far less CPU time."""
-TIME_DIGITS = 6
+"""How long access log lines are collected. Writing them together costs far less CPU time."""
+BATCH_BYTES = 1 << 18
+"""When lines of this size wait, they are written at once."""
+MAX_WAITING_BYTES = 5 << 19
+"""The limit for the waiting lines. It leaves room in the journal for the sums and the open requests."""
+CLOSE_TIMEOUT_S = 2.0
+_get_first_fields = attrgetter(*[field.name for field in fields(RequestRecord)][:FIRST_FIELDS])
 _NOT_ADMITTED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
@@ -35,63 +46,78 @@ class RequestLog:
     left out of the access log, or anyone without a key could push all other requests out of it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, settings: RelaySettings) -> None:
         self._settings = AccessLogSettings(directory="", max_bytes=0)
-        self._access_log = LineWriter(self._append_to_access_log, ACCESS_BATCH_S)
-        self._output = open_output(sys.stdout.fileno())
+        self._ledgers = LedgerKeeper(settings)
+        self._is_batch_due = threading.Event()
+        self._output = LineWriter(sys.stdout.fileno())
         self._flood_lines = 0
-        self._missed: MissedLines | None = None
-        """The requests that could not be logged, until the next line reports them."""
-        self._missed_lock = threading.Lock()
+        # Each thread has its own counter, so that no lock is needed.
+        self._refused_lines = 0
+        self._failed_lines = 0
+        self._error = ""
+        self._is_failing = False
         self._backlog_ends_at: dict[str, float] = {}
         """The rate limit's state: for each error code, when its lines so far would end at `LINES_PER_S`."""
         self._omitted: Counter[str] = Counter()
+
+    def start(self) -> None:
+        """Begin the ledger. From now on, an end of the process without `close` is a crash."""
+        self._ledgers.start()
+        threading.Thread(target=self._write_batches, daemon=True).start()
+
+    def close(self) -> None:
+        """Write the last lines, and end the ledger. This blocks for a bounded time."""
+        self._is_batch_due.set()
+        self._ledgers.close(CLOSE_TIMEOUT_S)
 
     def update(self, settings: AccessLogSettings) -> None:
         """Apply the daemon's settings for the access log."""
         self._settings = settings
 
-    def add(self, record: RequestRecord, *, is_routine: bool = False) -> None:
-        """Log an ended request. `is_routine` keeps a health check or yrnode's own request out of the access log."""
-        is_over_limit = bool(record.code) and not self._print_failure(record)
-        if is_routine:
-            return
-        if is_over_limit and record.status in _NOT_ADMITTED:
+    def add_open(self, number: int, record: RequestRecord, model: str) -> None:
+        """Record an accepted request, or its later state, so that it counts as lost if the process dies."""
+        self._ledgers.open_request(OpenedRequest(number, model, _get_first_fields(record)))
+
+    def add(self, number: int, record: RequestRecord, model: str, counts: tuple[int, ...]) -> None:
+        """Log an ended request of a client. `EndedRequest` describes the arguments."""
+        line = NO_LINE
+        unlogged: GapCause | None = None
+        if record.code and not self.print_failure(record) and record.status in _NOT_ADMITTED:
             self._flood_lines += bool(self._settings["max_bytes"])
-        elif not (self._settings["max_bytes"] and self._access_log.add(record)):
-            self._record_missed(MissedLines(1, record.time, record.time))
+        elif not self._settings["max_bytes"]:
+            unlogged = "off"
+        elif self._ledgers.waiting_bytes >= MAX_WAITING_BYTES:
+            unlogged = "disk"
+            self._refused_lines += 1
+        else:
+            line = Raw(encode_record(record))
+        ended = EndedRequest(number, record.time, time.time(), record.key_name, model, counts, line)
+        self._ledgers.end_request(ended, unlogged)
+        if self._ledgers.waiting_bytes >= BATCH_BYTES and not self._is_failing:
+            self._is_batch_due.set()
 
     def report_drops(self) -> DroppedLines:
-        return DroppedLines(flood=self._flood_lines, disk=self._access_log.dropped, error=self._access_log.error)
+        count = self._refused_lines + self._failed_lines
+        error = self._error or ("the disk is too slow, or does not respond" if count else "")
+        return DroppedLines(flood=self._flood_lines, disk=count, error=error)
 
-    def _append_to_access_log(self, records: list[RequestRecord]) -> None:
-        settings = self._settings
-        lines = list(map(_encode_line, records))
-        with self._missed_lock:
-            earlier, self._missed = self._missed, None
-        if earlier:
-            lines[0] = b'%s,"%s":%s}\n' % (
-                lines[0].removesuffix(b"}\n"),
-                MISSED_KEY.encode(),
-                msgspec.json.encode(tuple(earlier)),
-            )
-        is_written = False
-        try:
-            if settings["max_bytes"]:
-                append_lines(Path(settings["directory"]), settings["max_bytes"], b"".join(lines))
-                is_written = True
-        finally:
-            if not is_written:
-                times = [record.time for record in records]
-                self._record_missed(earlier, MissedLines(len(times), min(times), max(times)))
+    def _write_batches(self) -> None:
+        while True:
+            self._is_batch_due.wait(ACCESS_BATCH_S)
+            self._is_batch_due.clear()
+            for ledger, lines in self._ledgers.list_batches(BATCH_LINES):
+                settled, error = write_batch(self._settings, lines)
+                self._is_failing = bool(error)
+                if error:
+                    self._error = error
+                    self._failed_lines += settled.count
+                if settled.count:
+                    self._ledgers.settle_lines(ledger, settled)
+                if settled.count == BATCH_LINES:
+                    self._is_batch_due.set()
 
-    def _record_missed(self, *added: MissedLines | None) -> None:
-        """Add to the requests that the log lacks. Both threads call this."""
-        with self._missed_lock:
-            counts, beginnings, ends = zip(*filter(None, (self._missed, *added)), strict=True)
-            self._missed = MissedLines(sum(counts), min(beginnings), max(ends))
-
-    def _print_failure(self, record: RequestRecord) -> bool:
+    def print_failure(self, record: RequestRecord) -> bool:
         """Log a lost or refused request unless the rate limit is exceeded, and return whether it was logged.
 
         The error's message is never logged, as it may quote the request.
@@ -114,19 +140,6 @@ class RequestLog:
 
     def _print_line(self, line: str) -> None:
         self._output.add(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
-
-
-def _encode_line(record: RequestRecord) -> bytes:
-    """Encode a record as a line of JSON. This rounds its times in place, which harms none of its other readers."""
-    record.time = round(record.time, TIME_DIGITS)
-    record.wait_s = round(record.wait_s, TIME_DIGITS)
-    for attempt in record.attempts:
-        attempt.began_s = round(attempt.began_s, TIME_DIGITS)
-    parts: list[RequestRecord | AttemptRecord] = [record, *record.attempts]
-    for part in parts:
-        part.duration_s = round(part.duration_s, TIME_DIGITS)
-        part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
-    return msgspec.json.encode(record) + b"\n"
 
 
 def _describe_failure(record: RequestRecord) -> str:

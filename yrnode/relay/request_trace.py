@@ -68,6 +68,8 @@ class RequestTrace:
         self.is_test = False
         self.is_routine = False
         """Whether this is a health check or a request of yrnode itself, which the access log omits."""
+        self.is_accepted = False
+        """Whether the ledger has it as an open request."""
         self.offered_keys: Sequence[str] = ()
         self.steps = bytearray()
         """The step marks that the client has received. The last one has the number of completion tokens."""
@@ -86,6 +88,13 @@ class RequestTrace:
     @property
     def age_s(self) -> float:
         return time.monotonic() - self._arrived_at
+
+    @property
+    def reveals_key(self) -> bool:
+        """Whether the record has an API key in the wrong field, which its copies do not have."""
+        record = self.record
+        texts = f"{record.id} {record.api} {record.model}"
+        return any(map(texts.__contains__, self.offered_keys))
 
     def describe_request(self, model: str, size: int, *, is_inference: bool, is_stream: bool) -> None:
         """Record what the body shows. The request then waits for its first attempt."""
@@ -175,6 +184,7 @@ class RequestTrace:
     def finish(self, *, has_stages: bool = False) -> RequestRecord:
         """Return the complete record. `has_stages`: the cluster has prefill and decode."""
         record = self.record
+        self.is_accepted = False
         record.duration_s = self.age_s
         self._end_wait(record.duration_s)
         record.events += sum(attempt.events for attempt in record.attempts)

@@ -43,6 +43,7 @@ from yrnode.model.layout import KEEPALIVED, ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.npu import HEALTH_LEVELS, Npu
 from yrnode.model.rank_start import StartOutcome
+from yrnode.model.relay_losses import GAP_CAUSES
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.components import component
@@ -78,6 +79,11 @@ GAUGES = {
     ),
     "relay_waiting_requests": ("", "Number of requests waiting in this node's relay."),
     "relay_queued_requests": ("", "Number of requests that this node's relay keeps because all ranks are full."),
+    "relay_gaps": ("cause", "Number of periods in the last hour in which this node's relay lacks records or tokens."),
+    "relay_gap_requests": (
+        "cause",
+        "Requests in these periods: lost in a crash or a reboot, or not logged on the disk.",
+    ),
     "relay_buffered_bytes": ("process", "Size of the request bodies buffered in a process of this node's relay."),
     "node_ready": ("", "1 while every component that should run on this node is ready, otherwise 0."),
     "component_ready": ("component tier", "1 while the component is ready, otherwise 0."),
@@ -281,6 +287,13 @@ class Gauges(MetricFamilies):
         self.set("npu_memory_used_bytes", npu.used_bytes, number)
         self.set("npu_memory_total_bytes", npu.total_bytes, number)
 
+    def _set_gaps(self, snapshot: Snapshot) -> None:
+        gaps = snapshot.relay_losses.list_recent_gaps(snapshot.pending_gaps, snapshot.now + snapshot.wall_offset_s)
+        for cause in GAP_CAUSES if gaps or snapshot.relay_counts else ():
+            requests = [gap.requests for gap in gaps if gap.cause == cause]
+            self.set("relay_gaps", len(requests), cause)
+            self.set("relay_gap_requests", sum(requests), cause)
+
     def _set_overview(self, snapshot: Snapshot) -> None:
         overview = build_overview(snapshot)
         self._set_one_of("service_state", ServingState, overview.headline.state)
@@ -301,6 +314,7 @@ class Gauges(MetricFamilies):
             self.set("relay_refusals", count, reason)
         for reason, count in snapshot.dropped_access_lines.items():
             self.set("relay_dropped_log_lines", count, reason)
+        self._set_gaps(snapshot)
         if KEEPALIVED in snapshot.components:
             self.set("router_address_held", snapshot.holds_router_address)
         for summary in overview.incidents:

@@ -17,7 +17,7 @@ from yrnode.deploy.agent import undo
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.layout import KEEPALIVED, name_service
 from yrnode.programs import saved_keys
-from yrnode.relay.protocol import access_log
+from yrnode.relay.protocol import access_log, ledger
 from yrnode.store.cache_keys import CACHE_KEYS_FILE
 
 _STATE_FILES = (
@@ -25,7 +25,7 @@ _STATE_FILES = (
     *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
     *("downtimes.json", "events.seq", "good-starts.json", "named-keys.json", "start-times.json", "yrnode.lock"),
-    *("named-keys.copy", "usage.sqlite", "usage.sqlite-journal"),
+    *("named-keys.copy", "relay-losses.json", "usage.sqlite", "usage.sqlite-journal"),
     CACHE_KEYS_FILE,
     GENERATED_KEY_FILE,
     PORT_FILTER_FILE,
@@ -71,7 +71,11 @@ INSTALLATION = (
 def list_run_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     """Return the patterns for the records and sockets of running components in the node's `run_dir`."""
     pattern = rf"({_match_components(cluster)})(\.json|\.sock)?|etcd\.json|yrnode\.sock|leftover-memory\.json"
-    return [OwnEntries(get_node_directories(cluster, node).run_dir, rf"{pattern}|named-keys\.copy")]
+    run_dir = get_node_directories(cluster, node).run_dir
+    return [
+        OwnEntries(run_dir / ledger.DIRECTORY, ledger.NAME_PATTERN + ledger.JOURNAL_SUFFIX, is_own_directory=True),
+        OwnEntries(run_dir, rf"{pattern}|named-keys\.copy"),
+    ]
 
 
 def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
@@ -84,6 +88,7 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     return [
         OwnEntries(own.log_dir / access_log.DIRECTORY, access_files, is_own_directory=True),
         OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),
+        OwnEntries(own.state_dir / ledger.DIRECTORY, ledger.NAME_PATTERN, is_own_directory=True),
         OwnEntries(own.state_dir / "compiled", _COMPILED, is_own_directory=True),
         OwnEntries(own.etcd_data_dir, r"member(\.aside-\d+)?|yrnode\.json"),
         OwnEntries(own.etcd_data_dir.parent, rf"{re.escape(own.etcd_data_dir.name)}\.drill-\d+"),

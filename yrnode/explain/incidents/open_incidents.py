@@ -7,15 +7,21 @@ from dataclasses import replace
 
 from yrnode.explain.incidents import culprit, fault_reports, group_incident
 from yrnode.explain.status.requests_in_flight import count_lost_requests
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.facts import ComponentView, GroupView
 from yrnode.model.group import GroupState
 from yrnode.model.incident import Affected, Incident, IncidentSummary
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
+from yrnode.model.message import Message
+from yrnode.model.relay_losses import CRASH_SERIES_S, RelayCrash
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.routing.relay_state import list_poison_requests
+
+_MAX_STOP_S = 30.0
+"""The processes of a relay that has failed are killed within this time."""
 
 
 def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
@@ -83,6 +89,12 @@ def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str
     incidents: dict[str, Incident] = {}
     for name, component in snapshot.components.items():
         incident = snapshot.component_incidents.get(name)
+        if incident is None or not incident.interrupts:
+            if crashes := _list_crashes(component, snapshot):
+                incidents[name] = _describe_crashes(name, crashes, snapshot, next_number)
+                next_number += incident is None
+                continue
+            incident = None
         fault = component.last_fault
         is_untested = name == ROUTER and incident is not None and snapshot.escalation.failing_since
         is_over = component.state is ComponentState.READY and not is_untested
@@ -102,6 +114,25 @@ def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str
         if incident is not None:
             incidents[name] = incident
     return incidents
+
+
+def _list_crashes(component: ComponentView, snapshot: Snapshot) -> list[RelayCrash]:
+    """Return the present series of a relay's dead processes, but for those that a fault of the relay explains."""
+    series = snapshot.relay_crashes
+    if not (series and component.spec.is_relay) or snapshot.now - series[-1].found_at > CRASH_SERIES_S:
+        return []
+    if component.state is not ComponentState.READY or component.exit_cause is not None:
+        return []
+    failed_at = component.last_fault.at.wall if component.last_fault else 0.0
+    return [each for each in series if each.instance == component.instance or failed_at < each.ended_at - _MAX_STOP_S]
+
+
+def _describe_crashes(component: str, crashes: list[RelayCrash], snapshot: Snapshot, number: int) -> Incident:
+    lost = sum(crash.lost for crash in crashes)
+    message = Message("had a process that died (lost requests: {})", "有一个进程异常退出（丢失的请求：{}）", lost)
+    cause = Cause(Reason.RELAY_CRASHED, message, "", component, snapshot.node_name)
+    new = Incident(f"{snapshot.node_name}/{number}", snapshot.to_node_time(crashes[0].found_at), (cause,))
+    return replace(snapshot.component_incidents.get(component, new), culprits=(cause,), in_flight=lost)
 
 
 def _has_failed(component: ComponentView) -> bool:

@@ -65,7 +65,10 @@ def evaluate_routers(
     unrouted = {}
     found: list[Problem] = []
     own_incidents = {
-        a.node: summary for summary in incidents for a in summary.affected if a.node and a.name in (ROUTER, RELAY)
+        a.node: summary
+        for summary in incidents
+        for a in summary.affected
+        if a.node and a.name in (ROUTER, RELAY) and summary.incident.interrupts
     }
     for node in snapshot.router_layout.nodes:
         part = _evaluate_router(node, snapshot, health.get(node), groups, own_incidents.get(node))

@@ -21,9 +21,8 @@ from yrnode.features.requests.usage_entries import (
 from yrnode.model.request_summary import LoggedRequest
 from yrnode.process import access_log_reader as reader
 from yrnode.relay.protocol.latencies import OTHER, name_model
-from yrnode.relay.protocol.paths import is_inference
-from yrnode.relay.protocol.request_record import LOST, RequestRecord
-from yrnode.relay.protocol.token_usage import NO_COUNTS, OTHER_KEYS, count_usage, uses_tokens
+from yrnode.relay.protocol.request_record import RequestRecord
+from yrnode.relay.protocol.token_usage import NO_COUNTS, OTHER_KEYS, count_usage, counts_as_lost, uses_tokens
 
 Rows = dict[Labels, list[int]]
 Period = tuple[float, float]
@@ -39,7 +38,7 @@ _MAX_DURATION_S = 6 * HOUR_S
 
 def count_request(request: LoggedRequest) -> UsageCounts | None:
     """Return what a request adds to the usage, as a ledger counts it."""
-    is_lost = request.outcome == LOST and is_inference(request.method, request.api)
+    is_lost = counts_as_lost(request.method, request.api, request.outcome)
     if uses_tokens(request.method, request.api, request.outcome, request.attempts):
         return UsageCounts._make((*count_usage(cast(RequestRecord, request)), int(is_lost)))
     return UsageCounts._make((*NO_COUNTS, 1)) if is_lost else None

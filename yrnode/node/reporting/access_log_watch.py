@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.explain.status.logged_traffic import HISTORY_S, LoggedTraffic
 from yrnode.model.message import Message
-from yrnode.model.traffic import MAX_GAP_S, WINDOW_S, ClientTraffic, FailedRequest, NodeTraffic
+from yrnode.model.relay_losses import RequestGap
+from yrnode.model.traffic import MAX_GAP_S, SHOWN_GAPS, WINDOW_S, ClientTraffic, FailedRequest, NodeTraffic
 from yrnode.node.state import NodeState
 from yrnode.process import access_log_reader as reader
 from yrnode.relay.protocol.request_record import RequestRecord
@@ -46,14 +47,20 @@ class AccessLogFollower:
         self._read_at: float | None = None
         self._gap_until = 0.0
 
-    def read(self, now: float, *, is_dropping: bool = False) -> LogSample:
-        """Read the new lines. `is_dropping`: since the last call, the relay has failed to write some."""
+    def read(self, now: float, *, is_dropping: bool = False, gaps: Iterable[RequestGap] = ()) -> LogSample:
+        """Read the new lines. `is_dropping`: since the last call, the relay has failed to write some.
+
+        `gaps`: those of the ledgers. After a crash, the log has all records.
+        """
         with reader.open_log(self._directory) as files:
             if self._read_at is None and (beginning := reader.find_beginning(self._directory, files)):
                 self._add_gap(0.0, beginning, now)
             self._traffic.add_records(self._read_records(files, now), now)
         if is_dropping:
             self._add_gap(self._read_at or now, now, now)
+        for gap in gaps:
+            if gap.cause != "crash":
+                self._add_gap(gap.since, gap.until, now)
         self._read_at = now
         traffic = self._traffic
         return LogSample(
@@ -94,8 +101,11 @@ class AccessLogWatch:
             return
         earlier, self._dropped_lines = self._dropped_lines, self.state.dropped_access_lines.get("disk")
         is_dropping = earlier is not None and (self._dropped_lines or 0) > earlier
+        gaps = self.state.relay_losses.gaps.values()
         try:
-            self._sample = await asyncio.to_thread(self._follower.read, time.time(), is_dropping=is_dropping)
+            self._sample = await asyncio.to_thread(
+                self._follower.read, time.time(), is_dropping=is_dropping, gaps=gaps
+            )
         except OSError as e:
             self._error = Message("its access log cannot be read: {}", "无法读取其访问日志：{}", e.strerror or e)
         else:
@@ -103,6 +113,8 @@ class AccessLogWatch:
 
     def extend_report(self, report: NodeTraffic, now: float) -> NodeTraffic:
         """Add the figures of the log, or why there are none. `now` is on the wall clock."""
+        gaps = self.state.relay_losses.list_recent_gaps(self.state.pending_gaps, now)
+        report = replace(report, gaps=tuple(gaps[:SHOWN_GAPS]))
         if not self.has_relay():
             return report
         problem = self._find_problem(now)
@@ -124,7 +136,7 @@ class AccessLogWatch:
             return self._error
         if self._sample is None or now - self._sample.at > MAX_GAP_S:
             return NOT_READ
-        return INCOMPLETE if now - self._sample.gap_until < WINDOW_S else ""
+        return INCOMPLETE if self.state.pending_gaps or now - self._sample.gap_until < WINDOW_S else ""
 
     def _redact_request(self, request: FailedRequest) -> FailedRequest:
         """Remove a secret that a client has put in the wrong place."""

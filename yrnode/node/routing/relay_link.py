@@ -12,6 +12,7 @@ from yrnode.model.event import EventType
 from yrnode.model.incident import PoisonRequest
 from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.spec import ComponentSpec
 from yrnode.model.text import shorten_names
 from yrnode.model.traffic import RelayUsage, sum_relay_counts
 from yrnode.node.problems import report_problems
@@ -77,7 +78,7 @@ class RelayLink:
             **_describe_active(snapshot),
             **build_routes(self.get_cluster(), snapshot.relay_backends),
             "access": rules,
-            "access_log": build_log_settings(self.get_cluster(), snapshot),
+            "access_log": build_log_settings(self.get_cluster(), snapshot.components[get_entrance(snapshot)].spec),
         }
 
     async def wait_for_change(self, timeout_s: float) -> None:
@@ -158,7 +159,10 @@ class RelayLink:
             self._record_router_key(is_outdated=False)
         else:
             self.observe_totals(reports)
-        state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
+        relay = state.find_relay()
+        of_dead_processes = {"lost": state.relay_losses.count_lost(relay.instance if relay else "")}
+        counts = [report["counts"] for report in reports]
+        state.relay_counts = sum_relay_counts([*counts, of_dead_processes]) if reports else None
         state.relay_usage = tuple(
             RelayUsage(report["buffered_bytes"], report["cpu_s"], report["refusals"], report["busiest_clients"])
             for report in reports
@@ -169,8 +173,8 @@ class RelayLink:
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.poison_requests:
             state.poison_requests = requests
             now = time.monotonic()
-            relay = get_entrance(state.create_snapshot(now))
-            problems = {request.fingerprint: _explain(request, relay) for request in requests}
+            entrance = get_entrance(state.create_snapshot(now))
+            problems = {request.fingerprint: _explain(request, entrance) for request in requests}
             report_problems(state, self.events, "relay", problems)
             state.wake.set()
 
@@ -268,8 +272,8 @@ def _explain(request: PoisonRequest, component: str) -> Cause:
     return Cause(Reason.DEADLY_REQUEST, f"refuses request {request}", detail, component)
 
 
-def build_log_settings(cluster: Cluster, snapshot: Snapshot) -> AccessLogSettings:
-    directory = snapshot.components[get_entrance(snapshot)].spec.access_log_dir
+def build_log_settings(cluster: Cluster, relay: ComponentSpec | None) -> AccessLogSettings:
+    directory = relay.access_log_dir if relay else None
     if cluster.router is None or directory is None:
         return AccessLogSettings(directory="", max_bytes=0)
     return AccessLogSettings(directory=str(directory), max_bytes=cluster.router.access_log_size)

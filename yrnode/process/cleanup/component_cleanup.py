@@ -65,7 +65,7 @@ async def end_marked_processes(
     """End the processes of all instances of the component, without a record. Returns those that remain."""
     prefix = orphans.build_mark_prefix(owner.name, spec.name)
     find = partial(orphans.find_own_processes, prefix, owner.state_dir, spec.log_file)
-    return await _end_processes(find, spec.stop_grace_s, count_removed)
+    return await _end_processes(find, spec.stop_grace_s, count_removed, is_relay=spec.is_relay)
 
 
 def remove_instance_leftovers(instance: Instance, owner: InstanceOwner, count_removed: CountRemoved) -> None:
@@ -124,9 +124,11 @@ async def _end_earlier_instances(
     return None
 
 
-async def _end_processes(find: FindProcesses, grace_s: float, count_removed: CountRemoved) -> list[ProcessInfo]:
+async def _end_processes(
+    find: FindProcesses, grace_s: float, count_removed: CountRemoved, *, is_relay: bool = False
+) -> list[ProcessInfo]:
     found = await asyncio.to_thread(find)
-    remaining = await end_processes(found, find, grace_s)
+    remaining = await end_processes(found, find, grace_s, is_relay=is_relay)
     count_removed(LeftoverKind.PROCESS, len({p.pid for p in found} - {p.pid for p in remaining}))
     return remaining
 

@@ -28,7 +28,7 @@ from yrnode.programs.base.spec.account import find_account_or_default
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.router_spec import DEFAULT_USER, build_request_checks, find_node_router
-from yrnode.relay.protocol import access_log, messages
+from yrnode.relay.protocol import access_log, ledger, messages
 
 CORES_PER_PROCESS = 16
 MAX_DEFAULT_PROCESSES = 4
@@ -57,6 +57,8 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         port=router.port,
         router_url="" if router.is_relay else get_inner_router_url(host.cluster, host.node),
         run_dir=str(run_dir),
+        node_run_dir=str(host.directories.run_dir),
+        state_dir=str(host.directories.state_dir),
         processes=router.relay.processes or processes or 1,
         has_tls=router.tls is not None,
         awaits_rules=True,
@@ -75,7 +77,11 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         host.get_log_file(name),
         checks=_build_checks(host, router, params),
         required_ports=(RequiredPort(settings.host, router.port, "router.port"),),
-        created_dirs=(run_dir,),
+        created_dirs=(
+            run_dir,
+            host.directories.run_dir / ledger.DIRECTORY,
+            host.directories.state_dir / ledger.DIRECTORY,
+        ),
         stale_paths=(run_dir,),
         access_log_dir=host.directories.log_dir / access_log.DIRECTORY,
         url=get_router_url(host.cluster, host.node),

@@ -6,14 +6,22 @@ All processes of a relay append to one file, and rotate it themselves, so its si
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
+import time
 import zlib
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
+from yrnode.relay.protocol.journal import SettledLines, UnwrittenLine, build_gap
 from yrnode.relay.protocol.line_writer import write_all
+from yrnode.relay.protocol.messages import AccessLogSettings
+from yrnode.relay.protocol.request_record import AttemptRecord, RequestRecord
 
 DIRECTORY = "requests"
 """The name of the access log's directory below `log_dir`. It belongs to the relay's user."""
@@ -23,7 +31,11 @@ FILE = "access.jsonl"
 FIRST_LINE_FILE = ".first-line"
 """The file with a checksum of the first line that the log has ever had. It shows whether older lines are gone."""
 MISSED_KEY = "missed"
-"""The key with which a line reports requests that have ended before it, and are not in the log: a `MissedLines`."""
+"""The key with which a line of 0.7.0 reports earlier requests that are not in the log: a `MissedLines`."""
+BATCH_LINES = 256
+TIME_DIGITS = 6
+MAX_DELAY_S = 240.0
+"""How long a line waits for a full disk. A search for a period relies on the rough order of the log."""
 _NAMES = (FILE, f"{FILE}.1", f"{FILE}.2", f"{FILE}.3")
 _MODE = 0o640
 _MAX_OPENINGS = 8
@@ -35,6 +47,35 @@ class MissedLines(NamedTuple):
     requests: int
     since: float
     until: float
+
+
+def encode_record(record: RequestRecord) -> bytes:
+    """Encode a line without its line break. This rounds the record's times, which harms none of its other readers."""
+    record.time = round(record.time, TIME_DIGITS)
+    record.wait_s = round(record.wait_s, TIME_DIGITS)
+    for attempt in record.attempts:
+        attempt.began_s = round(attempt.began_s, TIME_DIGITS)
+    parts: list[RequestRecord | AttemptRecord] = [record, *record.attempts]
+    for part in parts:
+        part.duration_s = round(part.duration_s, TIME_DIGITS)
+        part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
+    return msgspec.json.encode(record)
+
+
+def write_batch(settings: AccessLogSettings, lines: Sequence[UnwrittenLine]) -> tuple[SettledLines, str]:
+    """Write the lines, or give up those that do not wait for free space. Also return the error. This blocks."""
+    arrivals = [line.time for line in lines]
+    if not settings["max_bytes"]:
+        return SettledLines(len(lines), build_gap(arrivals, "off")), ""
+    try:
+        data = b"\n".join([*(line.text for line in lines), b""])
+        append_lines(Path(settings["directory"]), settings["max_bytes"], data)
+    except OSError as e:
+        may_recover = e.errno in (errno.ENOSPC, errno.EDQUOT)
+        ages_s = (abs(time.time() - line.ended_at) for line in lines)
+        count = next((index for index, age_s in enumerate(ages_s) if may_recover and age_s < MAX_DELAY_S), len(lines))
+        return SettledLines(count, build_gap(arrivals[:count], "disk") if count else None), str(e)
+    return SettledLines(len(lines)), ""
 
 
 def hash_line(line: bytes) -> bytes:
@@ -54,7 +95,7 @@ def append_lines(directory: Path, max_bytes: int, data: bytes) -> None:
     """
     files = list_log_files(directory)
     for _ in range(_MAX_OPENINGS):
-        fd = os.open(files[0], os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, _MODE)
+        fd = os.open(files[0], os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, _MODE)
         try:
             # Some network file systems have no locks. A rotation may then cost the oldest file too early.
             with contextlib.suppress(OSError):
@@ -91,7 +132,8 @@ def _is_named(path: Path, info: os.stat_result) -> bool:
 
 def _append_whole(fd: int, data: bytes, size: int) -> None:
     try:
-        write_all(fd, data)
+        # A power cut or a kill may have left half a line.
+        write_all(fd, data if not size or os.pread(fd, 1, size - 1) == b"\n" else b"\n" + data)
     except OSError:
         # Half a line would also spoil the next one.
         os.ftruncate(fd, size)

@@ -14,7 +14,7 @@ import mmap
 import os
 import sys
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import BinaryIO, Literal, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
@@ -22,7 +22,9 @@ from msgspec import Raw, Struct
 from yrnode.relay.protocol.token_usage import NO_COUNTS
 
 HALF_BYTES = 4 << 20
-FILE_MODE = 0o640
+FIRST_FIELDS = 12
+"""The length of `OpenedRequest.record`."""
+FILE_MODE = 0o600
 _HEADER_BYTES = 8
 _LENGTH_BITS = 32
 _MAX_READS = 8
@@ -47,25 +49,39 @@ class LedgerGap(Struct, frozen=True):
     """How many requests are known to be affected. After a crash or a reboot, these are the lost ones."""
 
 
+def build_gap(arrivals: list[float], cause: GapCause) -> LedgerGap:
+    return LedgerGap(min(arrivals), max(arrivals), cause, len(arrivals))
+
+
 class OpenedRequest(Struct, array_like=True, tag="opened"):
     """A request has been accepted. A later change with the same number replaces this one."""
 
     number: int
     model: str
     """The model under which it is summed."""
-    record: Raw
+    record: tuple[str, float, str, int | None, str, str, str, str, str, bool, bool, int]
+    """The first fields of its `RequestRecord`."""
 
 
 class EndedRequest(Struct, array_like=True, tag="ended"):
     number: int
     time: float
     """The arrival."""
+    ended_at: float
     key: str
     model: str
     counts: tuple[int, ...]
     """What it adds to the sums: the `counts` of a `UsageRow`, and then 1 if it is lost. Empty if it adds nothing."""
     line: Raw
     """Its record for the access log, or null."""
+
+
+class UnwrittenLine(NamedTuple):
+    """The record of an ended request that the access log may not have yet. Its text has no line break."""
+
+    time: float
+    ended_at: float
+    text: Raw
 
 
 class SettledLines(Struct, array_like=True, tag="settled"):
@@ -90,21 +106,23 @@ class LedgerState(Struct):
     sums: dict[int, dict[str, dict[str, list[int]]]] = {}
     """By hour, key and model: the sums of the `counts` of `EndedRequest`."""
     open: dict[int, OpenedRequest] = {}
-    lines: list[tuple[float, Raw]] = []
-    """The arrivals and the records of the ended requests that the access log may not have yet."""
+    lines: list[UnwrittenLine] = []
     gaps: list[LedgerGap] = []
-    is_log_late: bool = False
-    """Whether a line has waited for longer than a working access log needs."""
     is_closed: bool = False
     """Whether the process has ended its use of the ledger, instead of dying."""
+
+    @property
+    def is_final(self) -> bool:
+        return self.is_closed and not (self.open or self.lines)
 
     def apply(self, change: LedgerChange) -> None:
         if isinstance(change, OpenedRequest):
             self.open[change.number] = change
         elif isinstance(change, EndedRequest):
             self.open.pop(change.number, None)
+            self.saved_at = change.ended_at
             if change.line != NO_LINE:
-                self.lines.append((change.time, change.line))
+                self.lines.append(UnwrittenLine(change.time, change.ended_at, change.line))
             if change.counts:
                 self.add_counts(change.time, change.key, change.model, change.counts)
         else:

@@ -16,25 +16,36 @@ import contextlib
 import os
 import re
 import stat
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-import msgspec
-
-from yrnode.relay.protocol.journal import FILE_MODE, GapCause, LedgerGap, LedgerState, decode_state, read_journal
+from yrnode.relay.protocol.journal import (
+    FILE_MODE,
+    GapCause,
+    LedgerGap,
+    LedgerState,
+    build_gap,
+    decode_state,
+    read_journal,
+)
+from yrnode.relay.protocol.paths import is_inference
 from yrnode.relay.protocol.request_record import RequestRecord
 from yrnode.relay.protocol.token_usage import NO_COUNTS
 from yrnode.util.synced_files import replace_file
 
 DIRECTORY = "ledgers"
 """The name of a directory below `run_dir`, and of one below `state_dir`. They belong to the relay's user."""
-NAME_PATTERN = r"[0-9a-f]{32}-(\d+)-\d+-\d+"
+NAME_PATTERN = r"[0-9a-f]{32}-\d+-\d+-\d+"
 """A ledger's name has the boot, the process's ID and start time, and a serial number."""
+JOURNAL_SUFFIX = "-journal"
+"""It keeps the two files apart where `run_dir` is also `state_dir`."""
 HOUR_S = 3600
 MAX_SILENCE_S = 2.0
 """A process that runs renews `LedgerState.saved_at` within this time."""
+_LATE_S = 1.0
 _MAX_CHECKPOINT_BYTES = 256 << 20
 
 
@@ -85,6 +96,11 @@ class FoundLedger(NamedTuple):
     """Whether the state is the last one that the process has had."""
     has_ended: bool
 
+    @property
+    def has_crashed(self) -> bool:
+        """Whether its process has died, and the ledger does not show that yet."""
+        return not self.is_running and bool(self.state.open or not self.state.is_closed)
+
 
 def read_ledgers(run_dir: Path, state_dir: Path) -> list[Ledger]:
     """Read all ledgers of the node with these directories. The open requests of a dead process count as lost."""
@@ -98,7 +114,7 @@ def remove_ledger(run_dir: Path, state_dir: Path, name: str) -> None:
 
 
 def locate_ledger(run_dir: Path, state_dir: Path, name: str) -> LedgerFiles:
-    return LedgerFiles(run_dir / DIRECTORY / name, state_dir / DIRECTORY / name)
+    return LedgerFiles(run_dir / DIRECTORY / f"{name}{JOURNAL_SUFFIX}", state_dir / DIRECTORY / name)
 
 
 def write_checkpoint(files: LedgerFiles, state: bytes, *, is_last: bool) -> None:
@@ -129,7 +145,8 @@ def find_ledgers(run_dir: Path, state_dir: Path) -> Iterator[FoundLedger]:
 
 def _list_names(directory: Path) -> list[str]:
     with contextlib.suppress(FileNotFoundError):
-        return [name for name in os.listdir(directory) if re.fullmatch(NAME_PATTERN, name, re.ASCII)]
+        names = (name.removesuffix(JOURNAL_SUFFIX) for name in os.listdir(directory))
+        return [name for name in names if re.fullmatch(NAME_PATTERN, name, re.ASCII)]
     return []
 
 
@@ -145,7 +162,7 @@ def _read_files(name: str, files: LedgerFiles, *, is_running: bool) -> FoundLedg
         with file:
             checkpoint = decode_state(file.read(_MAX_CHECKPOINT_BYTES))
             written_at.append(os.fstat(file.fileno()).st_mtime)
-    if checkpoint and checkpoint.is_closed and not (checkpoint.lines or checkpoint.open):
+    if checkpoint and checkpoint.is_final:
         return FoundLedger(name, checkpoint, is_running, is_exact=True, has_ended=True)
     # A `run_dir` on a disk may keep some pages of a journal through a reboot.
     if journal and name.startswith(name_process(os.getpid()).partition("-")[0]):
@@ -168,11 +185,9 @@ def _open_file(path: Path) -> BinaryIO | None:
     return None
 
 
-def list_open_records(state: LedgerState) -> Iterator[tuple[str, RequestRecord]]:
-    """Yield the model and the record of each open request."""
-    for opened in state.open.values():
-        with contextlib.suppress(msgspec.DecodeError):
-            yield opened.model, msgspec.json.decode(opened.record, type=RequestRecord)
+def list_open_records(state: LedgerState) -> list[tuple[str, RequestRecord]]:
+    """List the model and the record of each open request."""
+    return [(opened.model, RequestRecord(*opened.record)) for opened in state.open.values()]
 
 
 def count_as_lost(found: FoundLedger, lost: list[tuple[str, RequestRecord]], ended_at: float) -> LedgerGap:
@@ -181,31 +196,27 @@ def count_as_lost(found: FoundLedger, lost: list[tuple[str, RequestRecord]], end
     There is a gap even without an open request, because the process may not have read one that its client has sent.
     """
     state = found.state
-    for model, record in lost:
-        if record.is_inference:
-            state.add_counts(record.time, record.key_name, model, (*NO_COUNTS, 1))
+    counted = [(model, record) for model, record in lost if is_inference(record.method, record.api)]
+    for model, record in counted:
+        state.add_counts(record.time, record.key_name, model, (*NO_COUNTS, 1))
     arrivals = [state.saved_at, *(record.time for _, record in lost)]
     cause: GapCause = "crash" if found.is_exact else "reboot"
-    return LedgerGap(min(arrivals), max(ended_at, *arrivals), cause, sum(record.is_inference for _, record in lost))
-
-
-def build_gap(arrivals: list[float], cause: GapCause) -> LedgerGap:
-    return LedgerGap(min(arrivals), max(arrivals), cause, len(arrivals))
+    return LedgerGap(min(arrivals), max(ended_at, *arrivals), cause, len(counted))
 
 
 def list_pending_gaps(found: FoundLedger) -> list[LedgerGap]:
     """Return the gap of the lines that wait for the access log, unless they wait only for their batch."""
-    state = found.state
-    is_late = state.lines and (state.is_log_late or not found.is_running)
-    return [build_gap([arrival for arrival, _ in state.lines], "disk")] if is_late else []
+    lines = found.state.lines
+    is_late = lines and (time.time() - lines[0].ended_at > _LATE_S or not found.is_running)
+    return [build_gap([line.time for line in lines], "disk")] if is_late else []
 
 
 def _describe_ledger(found: FoundLedger) -> Ledger:
     state = found.state
     pending = list_pending_gaps(found)
-    if not found.is_running and (state.open or not state.is_closed):
+    if found.has_crashed:
         # Only the access log shows which of a checkpoint's open requests have ended after it.
-        lost = list(list_open_records(state)) if found.is_exact else []
+        lost = list_open_records(state) if found.is_exact else []
         pending.append(count_as_lost(found, lost, state.saved_at + MAX_SILENCE_S))
     rows = [
         HourUsage(hour, key, model, counts[:-1], counts[-1])

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from yrnode.relay.protocol.latencies import name_model
 from yrnode.relay.protocol.paths import is_inference, may_reach_engine
-from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.request_record import CANCELLED, COMPLETED, LOST, RequestRecord
 
 TOKEN_KINDS = ("prompt", "cached", "completion")
 MAX_ROWS = 4096
@@ -28,6 +27,10 @@ def uses_tokens(method: str, api: str, outcome: str, attempts: Sequence[_Attempt
     if outcome == COMPLETED or (outcome == CANCELLED and attempts):
         return True
     return any(attempt.events for attempt in attempts)
+
+
+def counts_as_lost(method: str, api: str, outcome: str) -> bool:
+    return outcome == LOST and is_inference(method, api)
 
 
 class UsageRow(NamedTuple):
@@ -72,15 +75,15 @@ class UsageTotals:
     def __init__(self) -> None:
         self._rows: dict[tuple[str, str], UsageRow] = {}
 
-    def add(self, record: RequestRecord, served_models: Iterable[Sequence[str]]) -> None:
-        """Add an ended request for which `uses_tokens` holds."""
-        labels = record.key_name, name_model(record.model, served_models)
+    def add(self, key: str, model: str, added: Sequence[int]) -> None:
+        """Add the counts of an ended request. `model`: the label from `name_model`."""
+        labels = key, model
         if labels not in self._rows:
             if len(self._rows) >= MAX_ROWS:
                 labels = OTHER_KEYS, labels[1]
             self._rows.setdefault(labels, UsageRow(*labels, list(NO_COUNTS)))
         counts = self._rows[labels].counts
-        counts[:] = map(int.__add__, counts, count_usage(record))
+        counts[:] = map(int.__add__, counts, added)
 
     def add_report(self, report: Iterable[Sequence[Any]]) -> None:
         """Add the usage of another process."""
