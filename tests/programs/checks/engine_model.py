@@ -70,7 +70,7 @@ class EngineModel:
             if self.random.random() < clients_per_s / TICKS_PER_S:
                 self._route(Request("client", 64, self.random.randint(2, 12), self.random.randint(0, 2)))
             if self.random.random() < tests_per_s / TICKS_PER_S:
-                self._send_test()
+                self.send_test()
             if self.tick % (ROUTER_PERIOD_S * TICKS_PER_S) == 0:
                 for _ in range(self.routers):
                     self._delay(lambda: self._route(Request("router")))
@@ -88,7 +88,7 @@ class EngineModel:
         first = Request("router", on_answer=lambda: self.queue.append(request))
         self.queue.append(first if self.doubles else request)
 
-    def _send_test(self):
+    def send_test(self):
         max_tokens = self.random.choice((1, 1, 2, 4, 16))
         request = Request("test", max_tokens, self.random.randint(1, max_tokens))
         sending = contextlib.ExitStack()

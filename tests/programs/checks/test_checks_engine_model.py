@@ -83,3 +83,13 @@ def test_clients_that_have_just_missed_a_slow_step_of_tests_are_not_stuck(engine
         engine.queue += [Request("client", 64, 2) for _ in range(4)]
         engine.run(3 * step_s, tests_per_s=0.5, check=check)
     assert engine.true["test", "tokens"] > 0 < engine.true["client", "tokens"]
+
+
+def test_a_test_that_is_stuck_too_makes_no_step_look_slow(engine):
+    engine.stuck = 4
+    verdicts = []
+    with engine.activity.tests.ledger.count():
+        for _ in range(4):
+            engine.send_test()
+            engine.run(5, check=lambda: verdicts.append(engine.activity.are_only_tests_answered(engine.now)))
+    assert any(verdicts)

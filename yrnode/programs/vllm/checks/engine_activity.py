@@ -17,7 +17,7 @@ SUCCESS_FACTOR = 2
 STEP_FACTOR = 2
 """The next step of a running request may take so many times as long as its last one."""
 TEST_STEP_TOKENS = 1500
-"""So many prompt tokens of yrnode's own tests can meet in one step: those of two cache tests and a round of probes."""
+"""So many prompt tokens of our own tests can meet in one step: those of two cache tests and a round of probes."""
 WAIT_FACTOR = 1.5
 """Within so many stall thresholds, the first batch of a copy has ended, and the other nodes have learned of it."""
 
@@ -100,7 +100,6 @@ class EngineActivity:
     engine_error_at: float = -math.inf
     _demand_since: float = math.inf
     _clients_since: float = math.inf
-    _tests_since: float = math.inf
     _backlog_since: float = math.inf
     _read_at: float = math.inf
     _step_s: float = 0.0
@@ -159,8 +158,11 @@ class EngineActivity:
         """Record that a test request has got a valid response."""
         if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
-        is_same_wait = self.get_requests_stalled_s(now) > stalled_s
-        step_s = min(stalled_s, now - self._tests_since)
+        is_same_wait = self.worked_at > max(self.worked_for_clients_at, self._clients_since)
+        # A test that the engine has neither answered nor begun may be stuck like the clients.
+        step_s = self.tests.ledger.get_longest_wait_s(now, only_answered=True)
+        if self.sample and self.sample.running:
+            step_s = max(step_s, min(stalled_s, self.tests.ledger.get_longest_wait_s(now, only_answered=False)))
         self._slowest_step_s = max(self._slowest_step_s if is_same_wait else 0.0, step_s)
         self.worked_at = self.stepped_at = now
         self.missed_canaries = 0
@@ -216,13 +218,12 @@ class EngineActivity:
         may_have_backlog = min(most, unfinished) >= BACKLOG_REQUESTS
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
         self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
-        self._tests_since = self._update_period(self._tests_since, tests > 0, tests > 0, now)
         self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
         still_waiting = min(self.client_requests, most)
         self.client_requests = max(0, still_waiting, in_flight - tests)
         if self.missed_canaries and is_known and most <= 0:
             self._has_missed_alone = True
-        ledger.mark_arrived()
+        ledger.mark_arrived(now)
 
     def _update_period(self, since: float, begins: bool, continues: bool, now: float) -> float:
         if self.is_asleep or not continues:

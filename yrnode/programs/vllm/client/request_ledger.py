@@ -17,6 +17,7 @@ import operator
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 ROUTER_TESTS_AHEAD = 2
 """A router's test does not keep its period exactly."""
@@ -62,7 +63,7 @@ def count_short_requests(number: float) -> Counts:
 
 @dataclass
 class LedgerEntry:
-    """One test. `has_arrived`: it was sent before the previous sample, so the server counts it until it ends.
+    """One test. `arrived_at`: the first sample after it was sent. From then on, the server counts it until it ends.
 
     `possible_share`: the most that it may have added to the samples so far.
     """
@@ -71,7 +72,8 @@ class LedgerEntry:
     output: Counts = field(default_factory=Counts)
     possible_share: Counts = field(default_factory=Counts)
     has_ended: bool = False
-    has_arrived: bool = False
+    arrived_at: float = math.inf
+    is_overtaken: bool = False
 
     def record_response(self, status: int, tokens: int | None = None) -> None:
         """Record what the test has added to the engine's counters.
@@ -146,7 +148,7 @@ class RequestLedger:
     @property
     def least_at_server(self) -> int:
         """How many tests the present sample of the server's requests includes for certain."""
-        return sum(entry.has_arrived and not entry.has_ended for entry in self._entries)
+        return sum(entry.arrived_at < math.inf and not entry.has_ended for entry in self._entries)
 
     @property
     def most_at_server(self) -> int:
@@ -162,10 +164,19 @@ class RequestLedger:
             yield entry
         finally:
             entry.has_ended = True
+            for earlier in takewhile(lambda each: each is not entry, self._entries):
+                earlier.is_overtaken |= bool(entry.output.successes)
 
-    def mark_arrived(self) -> None:
+    def mark_arrived(self, now: float) -> None:
         for entry in self._entries:
-            entry.has_arrived = True
+            entry.arrived_at = min(entry.arrived_at, now)
+
+    def get_longest_wait_s(self, now: float, *, only_answered: bool) -> float:
+        """Return the age of the oldest test that has just been answered, or that no later one has overtaken."""
+        entries = (
+            each for each in self._entries if each.output.successes or not (only_answered or each.is_overtaken)
+        )
+        return now - min([now, *(entry.arrived_at for entry in entries)])
 
     def begin_sample(self) -> None:
         """Call this before the metrics are requested. They then include all tests that have ended by now."""
