@@ -65,7 +65,10 @@ def is_refused(url):
 
 @pytest.mark.parametrize(
     ("restarts", "streams", "tokens", "rate"),
-    [(3, 12, 160, 5), pytest.param(10, 50, 600, 20, marks=[pytest.mark.slow, pytest.mark.timeout(900)])],
+    [
+        (3, 12, 160, 5),
+        pytest.param(10, 50, 600, 20, marks=[pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(900)]),
+    ],
     ids=["short", "full"],
 )
 async def test_restarts_lose_no_request_although_a_rank_and_the_daemon_are_killed(
