@@ -49,6 +49,7 @@ nav:
       - guides/cache.md
       - guides/prefill-decode.md
       - guides/services.md
+      - guides/backup.md
       - guides/etcd.md
       - guides/upgrading.md
       - guides/nodes.md

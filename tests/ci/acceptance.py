@@ -13,6 +13,7 @@ SCENARIOS = {
         f"ascend/test_failed_loads.py::test_requests_with_one_prefix_are_right_after_its_load_has_failed[{NEWEST}]",
         f"ascend/test_failed_loads.py::test_the_relay_hides_loads_that_keep_failing[{NEWEST}]",
     ),
+    "guides/backup.md": ("deploy/test_removal.py::test_the_hosts_are_as_before",),
     "guides/certificates.md": (
         "node/test_certs_cluster.py::test_only_clients_with_a_certificate_can_write",
         "node/test_certs_cluster.py::test_replaced_certificates_are_used_without_a_new_daemon",
@@ -30,10 +31,7 @@ SCENARIOS = {
         "relay/test_apis.py::test_the_packages_lose_no_stream_with_a_key_and_tls",
         "node/test_named_keys.py::test_the_first_key_closes_the_cluster_and_nothing_opens_it_again",
     ),
-    "guides/deploy.md": (
-        "deploy/test_first_day.py::test_two_commands",
-        "deploy/test_removal.py::test_the_hosts_are_as_before",
-    ),
+    "guides/deploy.md": ("deploy/test_first_day.py::test_two_commands",),
     "guides/etcd.md": (
         "node/test_site_etcd.py::test_three_members_run_the_etcd_of_the_site",
         "node/test_etcd_nodes.py::test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it",

@@ -1,6 +1,7 @@
 """`deploy --remove` on hosts that serve."""
 
 import json
+import socket
 
 import pytest
 
@@ -10,6 +11,7 @@ from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, LIMITS, add_podman, needs_podman
 from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.ssh_site import WITH_ETCD
+from tests.support.waiting import wait_until
 from yrnode.config.port_filter import get_table_name
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -40,6 +42,7 @@ def test_the_hosts_are_as_before(site):
         "remove the user yrnode-etcd",
     }
 
+    site.operate("backup", "backup.tar.gz")
     # Its components go on without a daemon.
     bare.sh("daemon=$(cat '/srv/a b/state/yrnode.lock'); kill -9 $(ps -o ppid= $daemon) $daemon")
     site.deploy("--remove", kill_at=": stopped")
@@ -54,6 +57,8 @@ def test_the_hosts_are_as_before(site):
     assert service.sh("find /var/lib/yrnode -nouser") == ""
     assert list_changes(bare, before[1]) == set()
     assert "has nothing that yrnode deploy has created" in site.deploy("--remove", "--purge")
+    assert "Next: yrnode deploy" in site.operate("restore", "backup.tar.gz", "--yes").stdout
+    assert service.sh("cat /var/lib/yrnode/first-revision").strip() == "2"
 
 
 @needs_podman
@@ -69,6 +74,18 @@ def test_a_container_goes_and_its_data_is_used_again(site):
     assert "remove the container yrnode," in site.deploy("--remove")
     assert site.complete(site.deploy()) == 4
     assert host.sh(READ_DATA) == data
+    site.operate("keys", "add", "team-a", "--yes")
+    assert f"on {socket.gethostname()} via npu1" in site.operate("keys", "list").stdout
+    site.operate("backup", "backup.tar.gz")
+    site.deploy("--remove", "--purge")
+    assert list_changes(host, before) == set()
+
+    site.operate("restore", "backup.tar.gz", "--yes")
+    site.deploy()
+    wait_until(lambda: "restore-" not in host.run("ls", "/var/lib/yrnode"))
+    assert "team-a" in site.operate("keys", "list").stdout
+    assert "nothing new" in site.operate("restore", "backup.tar.gz", "--yes").stdout
+    assert "nothing new" in host.sh("cd /root; yrnode backup a.tar.gz; yrnode restore a.tar.gz --yes; rm a.tar.gz")
     site.deploy("--remove", "--purge")
     assert list_changes(host, before) == set()
 

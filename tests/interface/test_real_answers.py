@@ -27,8 +27,8 @@ def test_events_pass_on_the_reason_of_their_cause(answers):
 
 
 def test_the_scenario_has_reached_every_command_and_the_rare_states(answers):
-    # tests/deploy, and test_request_lookup.py and test_named_keys.py in tests/node, compare these with their schemas.
-    others = {"init", "deploy", "files", "requests", "keys add", "keys revoke", "keys list"}
+    # tests/deploy, and three files in tests/node (requests, named keys, backup), compare these with their schemas.
+    others = {"init", "deploy", "files", "requests", "keys add", "keys revoke", "keys list", "backup", "restore"}
     assert COMMAND_OUTPUTS.keys() - others <= answers.keys()
     statuses = answers["status"]
     assert any(incident["advice"] for status in statuses for incident in status["incidents"])

@@ -27,6 +27,7 @@ from yrnode.model.message import Message
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
+from yrnode.node.operator.cluster_records import MAX_RECORDS_BYTES
 from yrnode.node.operator.named_keys import AddKeyRequest, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest
 from yrnode.node.operator.rollout_requests import RollbackRequest, RolloutStep
@@ -180,6 +181,10 @@ async def _list_keys(request: web.Request, body: ListKeysRequest) -> object:
     return await request.app[NODE].list_keys(body)
 
 
+async def _export_records(request: web.Request, _: object) -> object:
+    return await request.app[NODE].export_records()
+
+
 async def _collect_evidence(request: web.Request, body: TrafficQuery) -> object:
     return list(map(asdict, await request.app[NODE].collect_evidence(body)))
 
@@ -261,6 +266,19 @@ REQUESTS = {
         "revoke a named API key", _with_requester(NodeHandle.revoke_key), "keys.RevokedKeyJson", body=RevokeKeyRequest
     ),
     "list-keys": Route("the names of the API keys", _list_keys, "keys.KeyListJson", body=ListKeysRequest),
+    "export-records": Route(
+        "the named keys and the revisions, for `yrnode backup`",
+        _export_records,
+        "backup.ExportedRecordsJson",
+        body=_ANY_BODY,
+    ),
+    "merge-records": Route(
+        "add what the cluster lacks of the `records` of a backup",
+        _with_requester(NodeHandle.merge_records),
+        "backup.MergedRecordsJson",
+        body=_ANY_BODY,
+        max_body_bytes=MAX_RECORDS_BYTES,
+    ),
     "recover-etcd": _revision_route(
         "start a new etcd on this node, or follow one",
         _with_requester(NodeHandle.request_etcd_recovery),

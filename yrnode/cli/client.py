@@ -103,7 +103,7 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
             return location
         raise
     api = get_api_settings(cluster, node)
-    location = _locate_node(file, cluster, node)
+    location = locate_node(file, cluster, node)
     # The file may have other names and directories than the revision that the daemon runs.
     running = call_with_timeout(lambda: _find_running_daemon(file, args.node, location.socket), _SEARCH_TIMEOUT_S)
     return replace(running or location, host=api.host, port=api.port)
@@ -162,10 +162,11 @@ def _locate_without_file(file: str, node_name: str | None) -> DaemonLocation | N
         local = find_local_config(file, node_name)
     except UsageError:
         return None
-    return _locate_node(file, local.cluster, local.renderer.node)
+    return locate_node(file, local.cluster, local.renderer.node)
 
 
-def _locate_node(file: str, cluster: "Cluster", node: str) -> DaemonLocation:
+def locate_node(file: str, cluster: "Cluster", node: str) -> DaemonLocation:
+    """Return the location that the values of a cluster file give. The file need not exist."""
     from yrnode.config.layout import get_node_directories
 
     own = get_node_directories(cluster, node)

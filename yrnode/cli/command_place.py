@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from yrnode.config.cluster import Cluster
     from yrnode.config.load import ClusterFile
 
-LOCAL_COMMANDS = ("run", "demo", "init", "deploy", "files", "check", "certs", "render", "import")
+LOCAL_COMMANDS = ("run", "demo", "init", "deploy", "files", "check", "certs", "render", "import", "backup", "restore")
 """The commands that run on any machine. All others need a node."""
 HOST_COMMAND = "/usr/bin/yrnode"
 _API_COMMANDS = ("status", "incidents", "availability", "starts", "events", "cache", "probe")
@@ -28,7 +28,12 @@ _CONNECT_TIMEOUT_S = 5.0
 
 def find_remote_cluster(args: argparse.Namespace) -> ClusterFile | None:
     """Return the cluster file if the command must run on one of its nodes, over ssh. Raises UsageError."""
-    if not _needs_node(args) or os.environ.get("YRNODE_NODE"):
+    return find_cluster_elsewhere(args) if _needs_node(args) else None
+
+
+def find_cluster_elsewhere(args: argparse.Namespace) -> ClusterFile | None:
+    """Return the cluster file if the command can reach its nodes only over ssh. Raises UsageError."""
+    if os.environ.get("YRNODE_NODE"):
         return None
     # A container's health check is never about another machine.
     if args.verb == "probe" and not args.node:
@@ -55,8 +60,13 @@ def find_remote_cluster(args: argparse.Namespace) -> ClusterFile | None:
 
 
 def belongs_in_container(args: argparse.Namespace) -> bool:
+    """Whether the command must be passed on to this host's container."""
+    return _needs_node(args) and is_node_in_container(args)
+
+
+def is_node_in_container(args: argparse.Namespace) -> bool:
     """Whether this is a second yrnode, such as one from pip, on a host whose node is in a container."""
-    if not _needs_node(args) or os.path.realpath(HOST_COMMAND) != os.path.realpath(COMMAND_SCRIPT):
+    if os.path.realpath(HOST_COMMAND) != os.path.realpath(COMMAND_SCRIPT):
         return False
     from yrnode.cli.client import has_run_here
 

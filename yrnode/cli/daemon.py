@@ -73,7 +73,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("yrnode.run")
 
-FEATURES = ("read_ahead", "drill", "availability", "notifications", "requests")
+FEATURES = ("read_ahead", "drill", "availability", "notifications", "requests", "backup")
 """The folders of `features/` that take part in the daemon. The others are only commands."""
 STOP_MARGIN_S = 30.0
 MOUNT_REPORT_PERIOD_S = 5.0

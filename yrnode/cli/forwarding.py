@@ -111,14 +111,15 @@ def _connect(
     nodes = [connections.enter_context(contextlib.closing(SshNode(cluster, name))) for name in names]
     chosen = choose_node(nodes)
     if chosen is None:
-        raise _explain_failure(args, nodes)
+        raise explain_failure(args, nodes)
     for node in nodes:
         if node is not chosen:
             node.close()
     return chosen
 
 
-def _explain_failure(args: argparse.Namespace, nodes: Sequence[SshNode]) -> CommandFailed:
+def explain_failure(args: argparse.Namespace, nodes: Sequence[SshNode]) -> CommandFailed:
+    """Return the error for a command that none of these nodes can run."""
     by_problem = group_pairs((node.problem, node.name) for node in nodes)
     lines = [sanitize_text(f"{shorten_names(names)}: {problem}") for problem, names in by_problem.items()]
     if len(nodes) > 1:

@@ -48,11 +48,13 @@ TASKS = {
         "resume": "serve",
         "clean": "--dry-run",
         "etcdctl": "endpoint status",
+        "backup": "/mnt/backups",
     },
     "Recover from a machine failure": {
         "replace": "npu3 npu9",
         "fence": "npu3 --confirm-off",
         "recover-etcd": "--confirm-off",
+        "restore": "backup.tar.gz",
     },
     "Test a running cluster": {
         "verify": "--all",

@@ -55,6 +55,11 @@ COMMANDS = {
     "replace": ("replace", "move all roles of a node to a spare; a running node is drained first"),
     "drill": ("features.drill.command", "inject one fault, and measure how fast it is detected and repaired"),
     "clean": ("clean", "show what dead components have left on this node, and remove it"),
+    "backup": (
+        "features.backup.backup_command",
+        "write the cluster file with its history, the CA, all keys and the usage into one archive",
+    ),
+    "restore": ("features.backup.restore_command", "merge a backup into the cluster, or prepare its rebuild"),
     "collect": ("collect", "create a support archive: logs, states and versions, with secrets redacted"),
     "probe": ("probe", "check whether this node is live or ready, for a container's health check"),
     "cache": ("cache", "show hit rates of the ranks' prefix caches, local and external"),

@@ -4,6 +4,7 @@ from typing import Any
 
 from yrnode.interface import commands, incidents
 from yrnode.interface.availability import AvailabilityJson
+from yrnode.interface.backup import BackupContentJson, RestoreJson
 from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
 from yrnode.interface.etcd_recovery import EtcdRecoveryJson
 from yrnode.interface.keys import AddedKeyJson, KeyListJson, RevokedKeyJson
@@ -77,6 +78,8 @@ COMMAND_OUTPUTS: dict[str, Any] = {
     "drill": commands.DrillResultJson | DrillImpactJson,
     "clean": commands.CleanJson,
     "collect": commands.ArchiveJson,
+    "backup": BackupContentJson,
+    "restore": RestoreJson,
     "probe live": commands.LiveProbeJson,
     "probe ready": ReadinessJson,
     "probe router": RouterProbeJson,

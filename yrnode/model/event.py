@@ -125,6 +125,7 @@ class EventType(OpenEnum):
     OPERATOR_REPLACE = "operator-replace", "replacement requested"
     OPERATOR_ADD_KEY = "operator-add-key", "API key added"
     OPERATOR_REVOKE_KEY = "operator-revoke-key", "API key revoked"
+    OPERATOR_RESTORE = "operator-restore", "backup restored"
     OPERATOR_DRAIN = "operator-drain", "drain requested"
     OPERATOR_CLEAN = "operator-clean", "leftovers removed"
     REQUEST_ACCEPTED = "request-accepted", "request accepted"

@@ -76,7 +76,7 @@ class KeyFiles:
 
     def write(self, keys: NamedKeys) -> None:
         """Replace all copies, and keep a damaged one under another name. Raises OSError if `state_dir` lacks one."""
-        content = json_file.encode_json(codec.dump_record(_shorten_revocations(keys)))
+        content = encode_keys(keys)
         for path in self._volatile:
             _replace_or_remove(path, content)
         try:
@@ -98,6 +98,11 @@ class KeyFiles:
 
     def _read_versions(self) -> list[object]:
         return [_read_version(path) for path in self._lasting]
+
+
+def encode_keys(keys: NamedKeys) -> bytes:
+    """Return the content of a copy."""
+    return json_file.encode_json(codec.dump_record(_shorten_revocations(keys)))
 
 
 def _read_version(path: Path) -> object:

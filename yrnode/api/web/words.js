@@ -72,7 +72,7 @@ const ZH = {
   // events of operators' requests
   "operator-start": "请求启动", "operator-stop": "请求停止", "operator-restart": "请求重启", "operator-pause": "请求暂停",
   "operator-resume": "请求恢复", "operator-fence": "请求隔离",
-  "operator-add-key": "API key 已添加", "operator-revoke-key": "API key 已吊销",
+  "operator-add-key": "API key 已添加", "operator-revoke-key": "API key 已吊销", "operator-restore": "备份已恢复",
   "operator-replace": "请求替换", "node-replaced": "已被替换", "operator-drain": "请求清空", "operator-clean": "残留已清理",
   "request-accepted": "请求已接受", "request-rejected": "请求被拒绝", "fence-removed": "隔离已解除", "drained": "已清空",
   "drain-timeout": "清空超时", "drill": "故障演练",

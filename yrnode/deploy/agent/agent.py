@@ -130,6 +130,15 @@ def _remove_stage(stage: Path) -> None:
         stage.parent.rmdir()
 
 
+def create_scratch() -> str:
+    """Create a private directory that lasts as long as the connection."""
+    return _at_exit.enter_context(tempfile.TemporaryDirectory(prefix="yrnode-"))
+
+
+def create_directory(path: str, mode: int) -> None:
+    os.makedirs(path, mode, exist_ok=True)
+
+
 def find(*patterns: str) -> list[str]:
     return [path for pattern in patterns for path in sorted(glob.glob(pattern)) if os.path.exists(path)]
 

@@ -12,7 +12,14 @@ from yrnode.config.datasystem import RELEASE
 from yrnode.config.deploy import PROGRAMS, name_release_link
 from yrnode.config.etcd import CA, CERT, CERTS_DIR, KEY
 from yrnode.config.layout import get_node_directories
-from yrnode.config.paths import GENERATED_KEY_FILE, INSTALL_DIR, PORT_FILTER_FILE, PROGRAMS_DIR
+from yrnode.config.paths import (
+    FIRST_REVISION_FILE,
+    GENERATED_KEY_FILE,
+    INSTALL_DIR,
+    PENDING_RESTORES,
+    PORT_FILTER_FILE,
+    PROGRAMS_DIR,
+)
 from yrnode.deploy.agent import undo
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.layout import KEEPALIVED, name_service
@@ -27,10 +34,12 @@ _STATE_FILES = (
     *("downtimes.json", "events.seq", "good-starts.json", "named-keys.json", "start-times.json", "yrnode.lock"),
     *("named-keys.copy", "relay-losses.json", "usage.sqlite", "usage.sqlite-journal"),
     CACHE_KEYS_FILE,
+    FIRST_REVISION_FILE,
     GENERATED_KEY_FILE,
     PORT_FILTER_FILE,
     saved_keys.FILE,
 )
+_PENDING_RESTORE = re.escape(PENDING_RESTORES).replace(r"\*", r"\d+")
 _DIGEST = "[0-9a-f]{12}"
 _COMPILED = r"uid-\d+"
 
@@ -93,7 +102,7 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
         OwnEntries(own.etcd_data_dir, r"member(\.aside-\d+)?|yrnode\.json"),
         OwnEntries(own.etcd_data_dir.parent, rf"{re.escape(own.etcd_data_dir.name)}\.drill-\d+"),
         OwnEntries(own.get_working_dir("etcd"), r"yrnode\.json", is_own_directory=True),
-        OwnEntries(own.state_dir, "|".join([components, *map(re.escape, _STATE_FILES)])),
+        OwnEntries(own.state_dir, "|".join([components, _PENDING_RESTORE, *map(re.escape, _STATE_FILES)])),
         OwnEntries(own.state_dir / CERTS_DIR.name, certificates, is_own_directory=True),
         OwnEntries(own.state_dir / "groups", r".+\.json", is_own_directory=True),
         OwnEntries(own.state_dir / "revisions", r"\d+(-[0-9a-f]+){1,2}\.json", is_own_directory=True),

@@ -10,7 +10,14 @@ from pydantic import BaseModel, ValidationError
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
-from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, VERSION_LINK
+from yrnode.config.paths import (
+    DEFAULT_RUN_DIR,
+    FIRST_REVISION_FILE,
+    GENERATED_KEY_FILE,
+    INSTALL_DIR,
+    PENDING_RESTORES,
+    VERSION_LINK,
+)
 from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.containers.container_unit import UNIT_PATHS
 from yrnode.deploy.hosts import own_files
@@ -20,6 +27,7 @@ from yrnode.deploy.hosts.node import COMMAND, DeployedNode
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.shell import UNIT, Shell
 from yrnode.model.errors import UsageError
+from yrnode.node.key_files import NAMED_KEYS_FILE
 from yrnode.process.lock import LOCK_FILE
 
 RECORD_FILE = Path("/var/lib/yrnode-deploy.json")
@@ -59,12 +67,16 @@ def record_changes(hosts: ConnectedHosts, node: DeployedNode) -> None:
     record = load_record(host) or HostRecord()
     if not record.files:
         record.package = identify_package(host)
-    if not record.text and not host.list_existing(
-        get_node_directories(hosts.cluster, node.name).state_dir / LOCK_FILE
-    ):
+    state_dir = get_node_directories(hosts.cluster, node.name).state_dir
+    if not record.text and not host.list_existing(state_dir / LOCK_FILE):
         entries = own_files.list_data_entries(hosts.cluster, node.name)
         entries += own_files.list_run_entries(hosts.cluster, node.name)
         record.foreign = set(own_files.find_own_paths(machine.connection, entries))
+        if restored := {path for path in record.foreign if path.match(PENDING_RESTORES)}:
+            # `yrnode restore` has prepared the host.
+            restored |= {state_dir / name for name in (NAMED_KEYS_FILE, GENERATED_KEY_FILE, FIRST_REVISION_FILE)}
+            record.foreign -= restored
+            record.directories.add(state_dir)
     record.text = hosts.file.text
     files = [*node.new_files, COMMAND, VERSION_LINK]
     directories = list_node_directories(hosts.cluster, node.name)

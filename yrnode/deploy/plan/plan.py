@@ -273,7 +273,7 @@ def _list_warnings(hosts: ObservedHosts) -> Iterator[str]:
     if _changes_key(hosts):
         yield "the script with the API key has changed, so all groups restart, and clients need the new key"
     if hosts.new_ca_dir:
-        yield f"the deployment creates a CA in {hosts.new_ca_dir}; keep a backup for new hosts and renewals"
+        yield f"the deployment creates a CA in {hosts.new_ca_dir}; save it afterwards with yrnode backup"
     if hosts.unused_ca_dir:
         yield f"the hosts keep their certificates, which were signed by a different CA than {hosts.unused_ca_dir}"
     if hosts.absent_packages:

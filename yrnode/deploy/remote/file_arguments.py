@@ -10,7 +10,8 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -24,7 +25,9 @@ MAX_SENT_BYTES = 16 * 1024**2
 
 It is more than a cluster file may have, so the command reports the limit.
 """
-COMMANDS_WITH_PATH = ("apply", "check", "render", "collect", "files")
+MAX_BACKUP_BYTES = 1024**3
+"""The size limit of a backup, also after its decompression."""
+COMMANDS_WITH_PATH = ("apply", "check", "render", "collect", "files", "backup", "restore")
 SWITCHES = (
     "--help",
     "--yes",
@@ -41,6 +44,7 @@ SWITCHES = (
 )
 """The long options of `COMMANDS_WITH_PATH` that take no value."""
 _ARCHIVE_SUFFIX = ".tar.gz"
+_ARCHIVE_COMMANDS = ("collect", "backup")
 
 
 def split_config(argv: Sequence[str]) -> tuple[list[str], str]:
@@ -57,6 +61,19 @@ def split_config(argv: Sequence[str]) -> tuple[list[str], str]:
         else:
             words.append(word)
     return [*words, *ahead], config
+
+
+def choose_archive_place(verb: str, given: str) -> tuple[Path, str]:
+    """Return the directory and the name of a new archive. The name is empty if only a directory is given."""
+    path = Path(given)
+    directory, name = (path, "") if os.path.isdir(path) else (path.parent, path.name)
+    if name and not name.endswith(_ARCHIVE_SUFFIX):
+        raise UsageError(f"{verb}: {given} is not a directory, and does not end in {_ARCHIVE_SUFFIX}")
+    if name and os.path.lexists(path):
+        raise UsageError(f"{path} already exists; choose a different file")
+    if not (os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK)):
+        raise UsageError(f"{path} cannot be written: its directory is missing or read-only; choose a different path")
+    return directory, name
 
 
 def _find_positional(argv: Sequence[str]) -> int | None:
@@ -92,6 +109,8 @@ class FileArguments:
         if argv[0] in COMMANDS_WITH_PATH and "--stream" not in argv:
             self._replace_positional()
         config = config or default_config
+        if config and argv[0] == "restore" and not os.path.abspath(config).startswith(CONFIG_DIR):
+            raise UsageError(f"restore: this yrnode runs in a container, and restores only files in {CONFIG_DIR}")
         if config:
             self.argv.insert(1, f"--config={self._locate_or_send_config(config)}")
 
@@ -118,7 +137,7 @@ class FileArguments:
         """Create a file that the command has written. No file is overwritten."""
         is_inside = not os.path.isabs(name) and ".." not in Path(name).parts
         is_archive = "/" not in name and name.endswith(_ARCHIVE_SUFFIX)
-        if not (self.destination and (is_archive if self.argv[0] == "collect" else is_inside)):
+        if not (self.destination and (is_archive if self.argv[0] in _ARCHIVE_COMMANDS else is_inside)):
             raise CommandFailed(f"the node sent the unexpected file {name!a}, which was not saved")
         path = self.destination / name
         try:
@@ -132,11 +151,16 @@ class FileArguments:
     def _replace_positional(self) -> None:
         verb = self.argv[0]
         at = _find_positional(self.argv)
-        others = {"apply": self._send_file, "collect": self._expect_archive, "files": self._expect_directory}
+        others: dict[str, Callable[[str], str]] = {
+            "apply": self._send_file,
+            "restore": partial(self._send_file, max_bytes=MAX_BACKUP_BYTES, kind="an archive of yrnode backup"),
+            "files": self._expect_directory,
+            **dict.fromkeys(_ARCHIVE_COMMANDS, self._expect_archive),
+        }
         replace = others.get(verb, self._locate_or_send_config)
         if at:
             self.argv[at] = replace(self.argv[at])
-        elif verb == "collect":
+        elif verb in _ARCHIVE_COMMANDS:
             self.argv.insert(1, replace("."))
 
     def _locate_or_send_config(self, given: str) -> str:
@@ -147,13 +171,13 @@ class FileArguments:
         path = os.path.abspath(given)
         return path if path.startswith(CONFIG_DIR) else self._send_file(given)
 
-    def _send_file(self, given: str) -> str:
+    def _send_file(self, given: str, max_bytes: int = MAX_SENT_BYTES, kind: str = "the cluster file") -> str:
         try:
             mode = os.stat(given).st_mode
             if not stat.S_ISREG(mode):
-                raise UsageError(f"{given}: not a regular file; specify the cluster file")
+                raise UsageError(f"{given}: not a regular file; specify {kind}")
             with open(given, "rb") as file:
-                content = file.read(MAX_SENT_BYTES)
+                content = file.read(max_bytes)
         except OSError as e:
             # It may be a file that only the container has, or can read.
             if os.path.isabs(given):
@@ -165,16 +189,7 @@ class FileArguments:
         return self._map_folder(folder, given[: -len(name)]) + name
 
     def _expect_archive(self, given: str) -> str:
-        path = Path(given)
-        directory, name = (path, "") if os.path.isdir(path) else (path.parent, path.name)
-        if name and not name.endswith(_ARCHIVE_SUFFIX):
-            raise UsageError(f"collect: {given} is not a directory, and does not end in {_ARCHIVE_SUFFIX}")
-        if name and os.path.lexists(path):
-            raise UsageError(f"{path} already exists; choose a different file")
-        if not os.access(directory, os.W_OK | os.X_OK):
-            raise UsageError(
-                f"{path} cannot be written: its directory is missing or read-only; choose a different path"
-            )
+        directory, name = choose_archive_place(self.argv[0], given)
         return self._expect_directory(str(directory)) + name
 
     def _expect_directory(self, given: str) -> str:
@@ -191,10 +206,15 @@ class FileArguments:
 
 def _create_file(path: Path, mode: int, content: IO[bytes]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o666)
+    # The file gets its name only when it is complete.
+    new = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o666)
     try:
         with open(descriptor, "wb") as file:
             shutil.copyfileobj(content, file)
-    except OSError:
-        path.unlink()
+            file.flush()
+            os.fsync(descriptor)
+        new.rename(path)
+    except BaseException:
+        new.unlink()
         raise

@@ -11,6 +11,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.local_node import find_interface
 from yrnode.deploy.agent import agent
 from yrnode.deploy.remote import runner
 from yrnode.deploy.remote.caller import ForwardedCommand
@@ -53,17 +54,18 @@ class SshNode:
         """Whether ssh or sudo needs the operator's input, such as a password."""
         self._cluster = cluster
         self._address = cluster.nodes[name].address
-        target = cluster.nodes[name].ssh or self._address
-        self._connection = AgentConnection(target, cluster.deploy.python or "", outlasts_interrupt=True)
-        self._program: list[str] = []
+        target = cluster.nodes[name].ssh or ("" if find_interface(self._address) else self._address)
+        self.connection = AgentConnection(target, cluster.deploy.python or "", outlasts_interrupt=True)
+        self.program: list[str] = []
+        """The command line that starts yrnode there."""
 
     def connect(self) -> None:
         """Log in and read the status, which changes nothing. Call it again if the node then `needs_operator`."""
         try:
             if self.needs_operator:
                 self.needs_operator = False
-                self._connection.open_interactively()
-            elif not self._connection.open():
+                self.connection.open_interactively()
+            elif not self.connection.open():
                 self.needs_operator = True
                 return
             self._identify()
@@ -74,21 +76,21 @@ class SshNode:
 
     def run(self, files: FileArguments) -> int:
         """Run the command on this node, and return its exit code."""
-        pipes = runner.MessagePipes(*self._connection.hand_over(Path(runner.__file__)))
+        pipes = runner.MessagePipes(*self.connection.hand_over(Path(runner.__file__)))
         if not pipes.wait_for_greeting():
             raise CommandFailed(f"connection to {self.name} lost before the command began; run it again")
-        return ForwardedCommand(pipes, files, self.name).run(*self._program)
+        return ForwardedCommand(pipes, files, self.name).run(*self.program)
 
     def close(self) -> None:
-        self._connection.abort()
+        self.connection.abort()
 
     def _identify(self) -> None:
-        call = self._connection.call
+        call = self.connection.call
         program = next((path for name in _PROGRAMS if (path := call(agent.which, name))), None)
         if not program:
             raise CommandFailed("yrnode is not installed; run yrnode deploy")
         # With the variable, the command never runs as another node, and is not forwarded again.
-        self._program = ["env", f"YRNODE_NODE={self.name}", build_operator_assignment(), program]
+        self.program = ["env", f"YRNODE_NODE={self.name}", build_operator_assignment(), program]
         status = self._read_status()
         advice = f"correct nodes.{self.name}"
         if status and (status["cluster"], status["node"]) != (self._cluster.cluster, self.name):
@@ -100,9 +102,9 @@ class SshNode:
         self.is_usable = True
 
     def _read_status(self) -> StatusJson | None:
-        argv = [*self._program, "status", "-o", "json"]
+        argv = [*self.program, "status", "-o", "json"]
         try:
-            _, output, _ = self._connection.call(agent.run, argv, STATUS_TIMEOUT_S, False)
+            _, output, _ = self.connection.call(agent.run, argv, STATUS_TIMEOUT_S, False)
             status: StatusJson = json.loads(output)
         except (CommandFailed, ValueError):
             return None

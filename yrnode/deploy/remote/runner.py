@@ -36,7 +36,7 @@ class MessagePipes:
     def __init__(self, reader: int, writer: int) -> None:
         self.reader = reader
         self._writer = writer
-        self._incomplete = b""
+        self._incomplete = bytearray()
 
     def wait_for_greeting(self) -> bool:
         """Return whether the runner has started. It responds to an empty message with an empty one."""
@@ -61,7 +61,11 @@ class MessagePipes:
         data = os.read(self.reader, CHUNK_BYTES)
         if not data:
             raise EOFError
-        *lines, self._incomplete = (self._incomplete + data).split(b"\n")
+        self._incomplete += data
+        # A message with a backup arrives in thousands of parts.
+        if b"\n" not in data:
+            return []
+        *lines, self._incomplete = self._incomplete.split(b"\n")
         return [json.loads(line) for line in lines]
 
 

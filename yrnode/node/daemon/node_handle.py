@@ -7,7 +7,7 @@ import contextlib
 import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.cluster import OperatorCommand
@@ -25,7 +25,7 @@ from yrnode.model.traffic_check import RelayEvidence
 from yrnode.node.daemon.daemon_feature import FeatureSet
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.operator import operator_requests, restart_check
+from yrnode.node.operator import cluster_records, operator_requests, restart_check
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.named_keys import AddKeyRequest, KeyCommands, ListKeysRequest, RevokeKeyRequest
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
@@ -48,6 +48,7 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 if TYPE_CHECKING:
+    from yrnode.interface.backup import ExportedRecordsJson, MergedRecordsJson
     from yrnode.interface.control import ControlImpactJson, DrainImpactJson, RecordedJson
     from yrnode.interface.etcd_recovery import EtcdRecoveryJson
     from yrnode.interface.keys import AddedKeyJson, KeyListJson, KeyPlanJson, RevokedKeyJson
@@ -222,6 +223,13 @@ class NodeHandle:
 
     async def list_keys(self, request: ListKeysRequest) -> KeyListJson:
         return await self._key_commands.list_keys(request)
+
+    async def export_records(self) -> ExportedRecordsJson:
+        return await cluster_records.export_records(self._key_commands)
+
+    async def merge_records(self, records: dict[str, Any], requester: Requester) -> MergedRecordsJson:
+        self._require_control()
+        return await asyncio.shield(cluster_records.merge_records(self._key_commands, records, requester))
 
     @property
     def _key_commands(self) -> KeyCommands:

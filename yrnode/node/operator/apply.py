@@ -86,10 +86,11 @@ class ApplyRequest:
 
 
 async def apply_revision(
-    sync: RevisionSync, request: ApplyRequest, requester: Requester, *, adds_key: bool = False
+    sync: RevisionSync, request: ApplyRequest, requester: Requester, *, adds_key: bool = False, follows: int = 0
 ) -> ComparisonJson | AppliedJson:
     """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
-    nothing was changed. `adds_key`: the cluster is about to get a named key."""
+    nothing was changed. `adds_key`: the cluster is about to get a named key. `follows`: the last number of a restored
+    history, after which even an unchanged text becomes a new revision."""
     state = sync.node_state
     earlier = await find_revision(sync, request.number) if request.number else None
     if earlier:
@@ -101,7 +102,7 @@ async def apply_revision(
         stored = snapshot.cluster.current_revision
         current = sync.library.current
         applied_by = requester.describe(state.node_name)
-        number = get_number(snapshot.cluster.current_id) + 1
+        number = max(get_number(snapshot.cluster.current_id), follows) + 1
         revision = Revision(number, request.text, applied_by, time.time())
         is_filtered = request.filter or current.passes_on_filter
         revision = replace(revision, is_secured=current.revision.is_secured, is_filtered=is_filtered)
@@ -136,6 +137,7 @@ async def apply_revision(
         new = await asyncio.to_thread(add_hash_seeds, new, sync.library.loaded, snapshot)
         is_changed = (
             has_other_values
+            or bool(follows)
             or new.revision.scripts_changed_in != current.revision.scripts_changed_in
             or new.revision.hash_seeds != current.revision.hash_seeds
             or snapshot.cluster.current_id != current.revision.id

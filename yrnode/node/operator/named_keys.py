@@ -6,7 +6,8 @@ import asyncio
 import random
 import secrets
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -126,6 +127,28 @@ class KeyCommands:
             change["unconfirmed"] = dict.fromkeys(change["confirmed"], problem) | change["unconfirmed"]
             change["confirmed"] = []
         return {**change, "already_revoked": not revoked}
+
+    async def merge_keys(self, news: Mapping[str, NamedKey]) -> list[str]:
+        """Add keys and revocations of a backup that this node lacks, and return warnings."""
+        merged = self.sync.known.merge(news)
+        if len(merged.valid) > max(MAX_VALID_KEYS, len(self.sync.known.valid)):
+            raise UsageError(
+                f"restore: the cluster would exceed its limit of {MAX_VALID_KEYS} valid keys; revoke some"
+            )
+        self.sync.merge(news)
+        change = await self._confirm_change("", list(news))
+        warnings = [
+            f"the relay of {node} has not confirmed the keys: {why}" for node, why in change["unconfirmed"].items()
+        ]
+        added = [key.name for key_hash, key in news.items() if key_hash in merged.valid]
+        if added and (absent := shorten_names(sorted(self.sync.node_state.absent_nodes))):
+            warnings.append(f"a revocation that only {absent} has takes effect when yrnode runs there again")
+        counts = Counter(key.name.casefold() for key in merged.valid.values())
+        if shared := shorten_names([name for name in added if counts[name.casefold()] > 1]):
+            warnings.append(f"two valid keys now have the name {shared}; yrnode keys revoke ends both")
+        if added and (problem := explain_open_router(self.revisions.library.current.cluster)):
+            warnings.append(f"only a relay can check a named key, but {problem}")
+        return warnings + change["warnings"]
 
     async def list_keys(self, request: ListKeysRequest) -> KeyListJson:
         known = self.sync.known

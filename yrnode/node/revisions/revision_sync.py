@@ -306,6 +306,10 @@ class RevisionSync:
                 await self.store.restore_text(loaded.revision)
                 self._seen_in_etcd[revision_id] = connection
 
+    def may_store_text(self, revision: Revision) -> bool:
+        """Whether etcd may get a revision that is not loaded. The call blocks, and raises UsageError."""
+        return self._may_store(LoadedRevision(revision, self.library.renderer.parse_revision(revision)))
+
     def _may_store(self, loaded: LoadedRevision) -> bool:
         if loaded.revision.keys_from or (loaded.revision.generated_key and not self.trusts_etcd):
             return False

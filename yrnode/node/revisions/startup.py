@@ -11,16 +11,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from yrnode.compat.migration.format_mark import reject_later_format
+from yrnode.compat.migration.format_mark import read_file, reject_later_format
 from yrnode.compat.migration.revision_text import parse_revision_text
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
 from yrnode.config.fixed_keys import merge_current_keys
-from yrnode.config.layout import get_node_directories, list_etcd_nodes
+from yrnode.config.layout import get_first_node, get_node_directories
 from yrnode.config.load import ClusterFile, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, read_image_stage, read_own_image
-from yrnode.config.paths import find_file
+from yrnode.config.paths import FIRST_REVISION_FILE, find_file
 from yrnode.config.renamed_nodes import describe_renaming, find_new_name
 from yrnode.config.yaml import list_texts, parse_yaml
 from yrnode.model.errors import UsageError
@@ -60,8 +60,7 @@ class LocalConfig:
     @property
     def may_create_cluster(self) -> bool:
         """Whether its file may become the first revision. Any other node with an empty disk gets that from etcd."""
-        first_node = next(iter((*list_etcd_nodes(self.cluster), *self.cluster.nodes)))
-        return not self.saved.current and self.renderer.node == first_node
+        return not self.saved.current and self.renderer.node == get_first_node(self.cluster)
 
     def leave_open(self) -> LocalConfig:
         """Return the configuration of a first start for a cluster that is not secured."""
@@ -96,7 +95,7 @@ def find_local_config(
     if local is None:
         found = keep_security(keep_reading(found, renderer.state_dir), renderer.state_dir)
         origin = f"the first start on {name}"
-        first = Revision(1, found.text, origin, time.time(), reading=found.reading)
+        first = Revision(_read_first_number(state_dir), found.text, origin, time.time(), reading=found.reading)
         first = replace(first, key_digests=None if had_first_format(renderer.state_dir) else {})
         router = found.cluster.router
         guards_entry = router is None or not router.is_left_open
@@ -107,6 +106,12 @@ def find_local_config(
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
         raise UsageError(f"{file}: cluster: {problem}; set that name, or use a different state_dir")
     return local
+
+
+def _read_first_number(state_dir: Path) -> int:
+    """Return the number that the node's file gets if it creates a cluster."""
+    text = read_file(state_dir / FIRST_REVISION_FILE).strip()
+    return int(text) if re.fullmatch(rb"[1-9][0-9]{0,5}", text) else 1
 
 
 def describe_new_name(cluster: Cluster, node: str, state_dir: Path) -> str:

@@ -21,7 +21,8 @@ def choose_current(facts: Facts) -> str:
     """Return the revision that this node should have as the current one."""
     own = facts.revisions.current
     stored = None if _has_wrong_mark(facts) else facts.cluster.current_revision
-    return stored.id if stored and 0 <= get_number(stored.id) - get_number(own) <= MAX_REVISIONS_AHEAD else own
+    number = 0 if facts.revisions.is_provisional else get_number(own)
+    return stored.id if stored and 0 <= get_number(stored.id) - number <= MAX_REVISIONS_AHEAD else own
 
 
 def _has_wrong_mark(facts: Facts) -> bool:

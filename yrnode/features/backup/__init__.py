@@ -1,0 +1,1 @@
+"""`yrnode backup` and `yrnode restore`."""
