@@ -122,21 +122,19 @@ def test_each_function_that_the_scripts_use_is_defined_once():
     script = web_page._build_script()
     used = set(re.findall(r"(?<![.\w])[a-z]+[A-Z]\w*(?=\()", script))
     defined = re.findall(r"(?:function|const) (\w+)", script)
-    of_browser = {"setTimeout", "clearTimeout", "setInterval", "encodeURIComponent"}
+    of_browser = {"setTimeout", "clearTimeout", "setInterval", "encodeURIComponent", "matchMedia"}
     assert {name for name in used if defined.count(name) != 1} == of_browser
 
 
 def list_texts_of_the_page():
     """The English texts that the scripts translate."""
-    source = "".join(
-        (WEB / name).read_text() for name in ("draw.js", "cards.js", "cluster.js", "availability.js", "live.js")
-    )
+    source = "".join((WEB / name).read_text() for name in web_page._SCRIPTS)
     texts = re.findall(r'\b(?:t|drawState|drawFact|drawSection)\("([^"]+)"', source)
     texts += re.findall(r'\bdrawCards\("([^"]+)"', source)
     texts += re.findall(r'\bdrawAlert\("\w+", "([^"]+)"', source)
     for choice in re.findall(r"\bt\(([^()]*\?[^()]*)\)", source):
         texts += re.findall(r'"([^"]+)"', choice)
-    return set(texts) - {"pid"}
+    return set(texts) - {"pid", "{0} "}
 
 
 def read_translations(name):

@@ -30,7 +30,7 @@ def list_causes(address):
 async def read_text(tcp, path):
     async with tcp.get(path) as response:
         assert response.status == 200
-        if path != "/stream":
+        if not path.startswith("/stream"):
             return await response.text()
         return (await asyncio.wait_for(response.content.readuntil(b"id: 4\n"), scale(30))).decode() + (
             await response.content.readline()
@@ -38,7 +38,7 @@ async def read_text(tcp, path):
 
 
 @pytest.mark.parametrize("address", ["198.51.100.77", "2001:db8::77", "::ffff:198.51.100.77", "fe80::77%eth0"])
-@pytest.mark.parametrize("path", ["/status", "/events", "/", "/stream"])
+@pytest.mark.parametrize("path", ["/status", "/events", "/", "/stream", "/stream?lang=zh"])
 async def test_only_this_host_sees_the_address_of_a_client(node, tcp, monkeypatch, address, path):
     causes = list_causes(address)
     node.state = snapshot(problems={"relay": {cause.message: NodeProblem(cause, 990.0) for cause in causes}})

@@ -12,8 +12,8 @@ from tests.relay.test_busy_relay import create_link
 from tests.relay.test_relay import count_up
 from tests.relay.test_retries import relay_before_ranks
 from tests.support.request_records import add_logged_records, create_report, create_stream
-from yrnode.api.traffic import build_failed_requests, build_history, build_traffic, count_failed_requests
-from yrnode.model.traffic import FAILED_REQUESTS, NodeTraffic
+from yrnode.api.traffic import build_failed_requests, build_history, build_keys, build_traffic, count_failed_requests
+from yrnode.model.traffic import FAILED_REQUESTS, STEP_S, NodeTraffic, OpenCounts
 from yrnode.relay.protocol.request_record import CANCELLED, LOST, REFUSED, REJECTED, AttemptRecord
 from yrnode.store.codec import load_record
 from yrnode.telemetry.metrics import Metrics
@@ -127,6 +127,50 @@ def test_the_history_has_the_latencies_of_all_relays_together():
     assert (step["first_token_s"], step["per_token_s"], step["duration_s"]) == (1.5, 0.0375, 2)
     [step] = build_history(CLUSTER, {"a": PREFILL, "b": DECODE})
     assert (step["first_token_s"], step["per_token_s"], step["duration_s"]) == (None, None, None)
+
+
+def test_the_logged_tokens_are_spread_over_the_time_of_their_output():
+    begin = STREAM.time // STEP_S * STEP_S
+    stream = create_stream(time=begin, ttft_s=15, duration_s=75, completion_tokens=1200)
+    restarted = NodeTraffic({}, {"decode": ()}, holds_address=True, unmeasured_steps=(0, 1, 2))
+    history = build_history(CLUSTER, {"b": add_logged_records(restarted, [stream], begin + 100)})
+    assert [(step["is_complete"], step["response_tokens_per_s"]) for step in history] == [
+        (False, rate) for rate in (10, 20, 10)
+    ]
+    uncounted = replace(stream, completion_tokens=None)
+    newest, *_ = build_history(CLUSTER, {"b": add_logged_records(restarted, [uncounted], begin + 100)})
+    assert newest["response_tokens_per_s"] is None
+
+
+def list_key_rows(**reports):
+    return [tuple(row.values()) for row in build_keys(reports)]
+
+
+def test_the_keys_of_all_relays_are_added_up():
+    used = create_stream(key_name="b", prompt_tokens=100)
+    expired = replace(used, key_name="c", time=used.time - 3600)
+    refused = create_stream(key_name="d", outcome=REFUSED, status=429)
+    first = add_records(replace(PREFILL, open_by_key={"a": OpenCounts(4, 1, 30)}), expired, used, refused, STREAM)
+    second = add_records(replace(DECODE, open_by_key={"a": OpenCounts(2, 0, 5), "b": OpenCounts(1)}), used)
+    assert list_key_rows(a=first, b=second, c="is off") == [
+        ("a", 6, 1, 35, 0, 0, 0),
+        ("b", 1, 0, 0, 6, 600, 66),
+        ("", 0, 0, 0, 3, 0, 33),
+    ]
+    assert [request["key_name"] for request in build_failed_requests({"a": first})] == ["d"]
+    # What no relay reports is unknown, not zero.
+    assert list_key_rows(a=replace(first, clients=None)) == [("a", 4, 1, 30, None, None, None)]
+    assert list_key_rows(b=replace(second, open_by_key=None)) == [("b", None, None, None, 3, 300, 33)]
+
+
+def test_the_open_requests_of_a_key_include_those_of_an_earlier_relay():
+    link = create_link()
+    report = create_report(running={"groups": [], "compared": [], "silent": [], "by_key": {"a": [2, 1, 7]}})
+    link.record_reports([report, report])
+    link.record_other_reports({"earlier": [report]}, ())
+    assert link.state.open_by_key == {"a": (6, 3, 21)}
+    link.record_other_reports({"of 0.7.0": [create_report(running={"groups": [], "compared": [], "silent": []})]}, ())
+    assert link.state.open_by_key is None
 
 
 def report_failures(*records):

@@ -37,7 +37,7 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.npu import NodeNpus, Npu
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
-from yrnode.model.traffic import NodeTraffic
+from yrnode.model.traffic import NodeTraffic, OpenCounts
 from yrnode.relay.protocol.request_record import LOST, REFUSED, REJECTED, AttemptRecord
 
 pytestmark = [
@@ -229,9 +229,11 @@ async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, 
         {"outcome": REFUSED, "status": 404, "id": HOSTILE, "api": f"/{hostile}", "model": hostile},
     ]
     records += [create_stream(time=now - 3 - age, ttft_s=None, **end) for age, end in enumerate(ends)]
-    report = add_logged_records(NodeTraffic({}, {}, holds_address=True), records, now)
+    open_by_key = {f"team-{number}": OpenCounts(number + 1, 0, 1200) for number in range(9)}
+    report = add_logged_records(NodeTraffic({}, {}, holds_address=True, open_by_key=open_by_key), records, now)
     node.collect_traffic = AsyncMock(return_value={"n0": report})
     async with chromium() as tab:
+        await tab.size(1280, 1000)
         await tab.go(url)
         await tab.until(has_text(".failures", "stream_lost"))
         assert (await list_texts(tab, "[data-key=per_token_s] .num"))[0].endswith("peak 50 ms")
@@ -240,15 +242,20 @@ async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, 
         assert len(await list_texts(tab, "[data-key=first_token_s] polyline")) == 2
         assert "clients" in await list_texts(tab, ".traffic td")
         shown = f"{HOSTILE}\ufffd\ufffd\ufffd[2J\ufffd\ufffd"
-        assert (await list_texts(tab, ".failures tr:last-child td"))[3:6] == [HOSTILE, f"/{shown}", shown]
+        assert (await list_texts(tab, ".failures tr:last-child td"))[3:7] == [HOSTILE, "(no key)", f"/{shown}", shown]
+        assert (await list_texts(tab, ".usage td"))[:7] == ["team-8", "9", "0", "1,200", "0", "0", "0"]
+        assert await list_texts(tab, ".usage details .mono") == ["team-0", "(no key)"]
         assert await tab.run("document.images.length + document.scripts.length + (window.owned ?? 0)") == 1
         assert records[0].address not in await tab.run("fetch('/traffic').then((response) => response.text())")
         await pictures(tab, "requests")
+        # A slow node and a request that fails remove nothing. Each change of the language loads the traffic at once.
+        node.collect_traffic.return_value = {"n0": "no response in time"}
         await choose_language(tab, "zh")
+        await tab.until(f"{has_text('.outdated h2', 'n0 无响应')} && {has_text('.traffic td', '客户端')}")
         await tab.until(f"{has_text('.failures', '请求丢失')} && {has_text('.traffic h3', '请求耗时')}")
-        # A request that fails removes nothing.
         node.collect_traffic.side_effect = web.HTTPServiceUnavailable()
-        await tab.until("document.querySelector('.outdated .failures') && document.querySelector('.outdated .url')")
+        await choose_language(tab, "en")
+        await tab.until(f"{has_text('h2', 'Traffic (outdated)')} && document.querySelector('.outdated .failures')")
         tab.errors[:] = [error for error in tab.errors if "503" not in error]
         assert [e for e in tab.errors if "favicon" not in e] == []
 

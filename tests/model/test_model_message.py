@@ -37,6 +37,7 @@ CAUSE = Cause(Reason.KILLED, KILLED, "Error: {0} on which", "worker", "b")
             "a on b；被 SIGKILL 终止",
         ),
         (add_remark("a", ""), "a", "a"),
+        (Message("{0} of {1}", "{1} 的 {0}").format("{1}", "b"), "{1} of b", "b 的 {1}"),
         (shorten_names("abcdefghi"), "a, b, c, d, e, f, g, and 2 more", "a、b、c、d、e、f、g 及另外 2 个"),
         (copy.deepcopy(KILLED), "was killed by SIGKILL", "被 SIGKILL 终止"),
         (CAUSE.describe("worker"), "killed by SIGKILL", "被 SIGKILL 终止"),
@@ -107,5 +108,6 @@ def test_both_templates_of_each_message_use_all_its_values():
     assert templates
     for place, english, chinese, count in templates:
         assert list_fields(english) == list_fields(chinese), place
-        assert {position for position, _, _ in list_fields(english)} == set(range(count)), place
+        # A message without values may get them from `format`.
+        assert not count or {position for position, _, _ in list_fields(english)} == set(range(count)), place
         assert not re.search(r"[一-鿿] ?[,;:()]", chinese), place

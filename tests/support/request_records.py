@@ -45,7 +45,7 @@ def create_report(*records, cpu_s=1.0, **changes):
         "reached_limits": [],
         "busiest_clients": {},
         "samples": [],
-        "running": {"groups": [], "compared": [], "silent": []},
+        "running": {"groups": [], "compared": [], "silent": [], "by_key": {}},
         "usage": [],
         "longest_waits": [],
         "reported_at": cpu_s,

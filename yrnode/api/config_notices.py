@@ -18,7 +18,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import RejectingSettings
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.message import join_messages
+from yrnode.model.message import Message, join_messages
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions.report import REPLACED_MOUNTS
 from yrnode.policy.spares.automatic import STOPPED_SPARE
@@ -182,9 +182,9 @@ def describe_open_etcd(*, is_external: bool) -> NoticeJson:
 def _list_node_notices(config: ConfigJson) -> Iterator[NoticeJson]:
     values = {"current": config["revision"]}
     if config["waiting_for"] and not config["blocker"]:
-        yield _create_notice("no-revision", values, [f"waits for {config['waiting_for']}"])
+        yield _create_notice("no-revision", values, [Message("waits for {}", "正在等待：{}", config["waiting_for"])])
     if by_problem := group_pairs((problem, node) for node, problem in config["rejected"].items()):
-        details = [f"{_name_nodes(nodes)}: {problem}" for problem, nodes in by_problem.items()]
+        details = [Message("{}: {}", "{}：{}", _name_nodes(nodes), problem) for problem, nodes in by_problem.items()]
         yield _create_notice("rejected", values, details, list(config["rejected"]))
     for kind, nodes in (("unapplied", config["unapplied_files"]), ("unused", config["unused_nodes"])):
         if nodes:
@@ -199,7 +199,7 @@ def _describe_images(config: ConfigJson) -> NoticeJson | None:
     by_image = group_pairs((image, node) for node, image in config["images"].items())
     expected = config["image"] or max(by_image, key=lambda image: len(by_image[image]), default="")
     odd_nodes = [node for node, image in config["images"].items() if image != expected]
-    details = [f"{_name_nodes(nodes)}: {image}" for image, nodes in by_image.items()]
+    details = [Message("{}: {}", "{}：{}", _name_nodes(nodes), image) for image, nodes in by_image.items()]
     return _create_notice("other-image", {"image": expected}, details, odd_nodes) if odd_nodes else None
 
 

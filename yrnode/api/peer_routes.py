@@ -29,6 +29,7 @@ from yrnode.api.timestamps import format_timestamp
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.json_text import parse_json_or
+from yrnode.model.message import CHINESE_SUFFIX, to_chinese
 from yrnode.model.restart_check import RestartQuery
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_handle import NodeHandle
@@ -141,8 +142,10 @@ class PeerRoutes:
         return web.json_response(asdict(self._node.report_npus()))
 
     async def _get_traffic(self, _: web.Request) -> web.Response:
+        report = self._node.report_traffic()
+        data = {**vars(report), "log_problem" + CHINESE_SUFFIX: to_chinese(report.log_problem)}
         # `asdict` would need several times as long for the steps of an hour.
-        return web.json_response(text=json.dumps(self._node.report_traffic(), default=vars))
+        return web.json_response(text=json.dumps(data, default=vars))
 
     async def _get_evidence(self, request: web.Request) -> web.Response:
         query = await _read_query(TrafficQuery, request)

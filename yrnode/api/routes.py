@@ -255,7 +255,9 @@ async def _get_traffic(request: web.Request) -> web.Response:
             "failed_requests": traffic.build_failed_requests(reports),
         }
         figures = traffic.build_traffic(cluster, reports)
-        return create_localized_response(request, {**figures, "history": history, **failed})
+        return create_localized_response(
+            request, {**figures, "history": history, "keys": traffic.build_keys(reports), **failed}
+        )
 
     return await request.app[LIMITS].run_in_turn(build_response)
 

@@ -284,14 +284,12 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
         unready = [add_remark(c.name, name_state(c.state)) for c in members if c.state is not ComponentState.READY]
         unreported = Message("has not reported for generation {}", "尚未上报第 {} 代的状态", group.record.generation)
         return unready + [
-            Message("{} {}", "{} {}", node, unreported)
-            if node_phase == "unknown"
-            else add_remark(node, name_state(node_phase))
+            f"{node} " + unreported if node_phase == "unknown" else add_remark(node, name_state(node_phase))
             for node, node_phase in phases.items()
             if node not in (snapshot.node_name, *recovery.vacated_nodes) and node_phase != Phase.READY.value
         ]
     backoff_s = group.record_read_at + group.record.backoff_s - snapshot.now
-    awaited = [Message("backoff ({:.1f} s)", "回退等待（{:.1f} 秒）", backoff_s)] if backoff_s > 0 else []
+    awaited: list[str] = [Message("backoff ({:.1f} s)", "回退等待（{:.1f} 秒）", backoff_s)] if backoff_s > 0 else []
     awaited += [add_remark(c.name, name_state(c.state)) for c in members if not c.is_clean]
     # Of this node, the components say more than its phase.
     own_phase = prerequisites.find_unmet_here(group, snapshot)

@@ -21,7 +21,10 @@ from yrnode.model.traffic import (
     ClientTraffic,
     Flow,
     NodeTraffic,
+    OpenCounts,
     Traffic,
+    UsageCounts,
+    sum_by_key,
     sum_open_requests,
     sum_traffic,
 )
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
         BusiestClientJson,
         EndpointJson,
         FailedRequestJson,
+        KeyTrafficJson,
         RelayCountsJson,
         Relays,
         RequestGapJson,
@@ -243,8 +247,10 @@ def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
         relayed = sum((part.history[index] for part in relays if is_logged and index < len(part.history)), Flow())
         clients = relayed
         for name, steps in direct:
-            for own_requests, _, own_errors in steps[index : index + 1]:
-                clients += Flow(0.0 if name in earlier else own_requests, errors=own_errors)
+            for own_requests, own_tokens, own_errors in steps[index : index + 1]:
+                clients += Flow(errors=own_errors) if name in earlier else Flow(own_requests, own_tokens, own_errors)
+        # Without the ranks' marks, the log may have requests but not their tokens.
+        has_tokens = is_logged and (relayed.tokens or not relayed.requests)
         history.append(
             {
                 "age_s": (index + 1) * STEP_S,
@@ -253,6 +259,7 @@ def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
                 "errors_per_s": errors,
                 "is_complete": bool(parts) and index not in unmeasured,
                 "responses_per_s": _round(clients.requests) if is_logged else None,
+                "response_tokens_per_s": _round(clients.tokens) if has_tokens else None,
                 "error_responses_per_s": _round(clients.errors) if is_logged else None,
                 "first_token_s": _round(relayed.estimate_first_token_s()),
                 "per_token_s": _round(relayed.mean_token_gap_s),
@@ -260,6 +267,32 @@ def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
             }
         )
     return history
+
+
+def build_keys(reports: Reports) -> list[KeyTrafficJson]:
+    """List the keys with open requests or with usage in the last hour, the busiest first."""
+    known = list(_list_known(reports))
+    running = [report.open_by_key for report in known if report.open_by_key is not None]
+    logged = [r.clients.usage_by_key for r in known if r.clients and r.clients.usage_by_key is not None]
+    open_by_key = sum_by_key(OpenCounts, running)
+    usage_by_key = sum_by_key(UsageCounts, logged)
+    counts = {
+        name: (open_by_key.get(name, OpenCounts()), usage_by_key.get(name, UsageCounts()))
+        for name in sorted({*open_by_key, *usage_by_key})
+    }
+    rows = sorted(counts.items(), key=lambda row: (-row[1][0].requests, -row[1][1].completion_tokens))
+    return [
+        {
+            "key_name": name,
+            "open_requests": present.requests if running else None,
+            "waiting_requests": present.waiting if running else None,
+            "open_completion_tokens": present.completion_tokens if running else None,
+            "requests": usage.requests if logged else None,
+            "prompt_tokens": usage.prompt_tokens if logged else None,
+            "completion_tokens": usage.completion_tokens if logged else None,
+        }
+        for name, (present, usage) in rows
+    ]
 
 
 def count_failed_requests(reports: Reports) -> int:
@@ -274,6 +307,7 @@ def build_failed_requests(reports: Reports) -> list[FailedRequestJson]:
             "id": request.id,
             "at": format_timestamp(request.time),
             "node": nodes[request],
+            "key_name": request.key_name,
             "api": request.api,
             "model": request.model,
             "status": request.status,

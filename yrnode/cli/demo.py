@@ -228,9 +228,11 @@ def _show_stream(stack: DemoStack) -> list[str]:
     components = (item for status in statuses for item in status["components"].items())
     ranks = [read_process(part["pid"]) for name, part in components if name.startswith("rank/")]
     kill_ranks = partial(signal_processes, filter(None, ranks), signal.SIGKILL)
-    text = ""
+    url = f"{statuses[0]['router']['url']}/v1"
+    text = f"for an OpenAI client: {url}, model {MODEL_NAME}\n"
+    print(text, end="", flush=True)
     try:
-        for part in stream_through_kill(f"{statuses[0]['router']['url']}/v1", kill_ranks):
+        for part in stream_through_kill(url, kill_ranks):
             print(part, end="", flush=True)
             text += part
     finally:

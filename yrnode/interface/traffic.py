@@ -99,6 +99,9 @@ class TrafficStepJson(TypedDict):
     errors_per_s: Annotated[float, Doc("requests per second that failed at a rank")]
     is_complete: Annotated[bool, Doc("false if these three rates lack a time in which a daemon was not running")]
     responses_per_s: Annotated[float | None, Doc("completed requests of clients per second, if they are logged")]
+    response_tokens_per_s: Annotated[
+        float | None, Doc("the output tokens per second of the clients' ended requests, if they are logged")
+    ]
     error_responses_per_s: ErrorResponses
     first_token_s: Annotated[float | None, Doc("the median TTFT of the streams through the relays; null without any")]
     per_token_s: Annotated[float | None, Doc("the mean TPOT of those streams")]
@@ -109,6 +112,7 @@ class FailedRequestJson(TypedDict):
     id: Annotated[str, Doc("the `X-Request-Id`")]
     at: Annotated[str, Doc("when the request arrived")]
     node: Annotated[str, Doc("the node of the relay")]
+    key_name: Annotated[str, Doc("the name of the client's API key; empty without a valid one")]
     api: Annotated[str, Doc("the path, as the client sent it")]
     model: Annotated[str, Doc("the model, as the client named it")]
     status: Annotated[int, Doc("the HTTP status of the response, or of the error that ended the stream")]
@@ -118,7 +122,18 @@ class FailedRequestJson(TypedDict):
     duration_s: Annotated[float, Doc("the time until the request ended")]
 
 
+class KeyTrafficJson(TypedDict):
+    key_name: Annotated[str, Doc("the name of the API key; empty for requests without one")]
+    open_requests: Annotated[int | None, Doc("its requests that have not ended. Each count is null if unknown")]
+    waiting_requests: Annotated[int | None, Doc("those of them that wait in a relay")]
+    open_completion_tokens: Annotated[int | None, Doc("the output tokens of its open streams so far")]
+    requests: Annotated[int | None, Doc("its ended requests of the last hour that count as usage")]
+    prompt_tokens: Annotated[int | None, Doc("their prompt tokens, as far as the access logs have them")]
+    completion_tokens: Annotated[int | None, Doc("their output tokens")]
+
+
 class TrafficHistoryJson(TrafficJson):
+    keys: Annotated[list[KeyTrafficJson], Doc("the keys in use at all relays; most open requests first")]
     history: Annotated[list[TrafficStepJson], Doc("the last hour in steps of 30 s, newest first")]
     failed_count: Annotated[int, Doc("the failed requests of the last hour at all relays")]
     failed_requests: Annotated[

@@ -4,8 +4,8 @@
 
 A `Message` is its English text, so it fits wherever a `str` does. The web page and the notifications read its Chinese
 form. A plain `str`, such as a line of a log or a text of an earlier release, is shown as it is in both languages.
-`+`, `join_messages` and a surrounding `Message` keep the Chinese form. Every other operation on strings drops it,
-so it never outlives a redaction or a cut of the English text.
+`+`, `format`, `join_messages` and a surrounding `Message` keep the Chinese form. Every other operation on strings
+drops it, so it never outlives a redaction or a cut of the English text.
 """
 
 from __future__ import annotations
@@ -26,9 +26,13 @@ class Message(str):
     chinese: str
 
     def __new__(cls, english: str, chinese: str, *values: object) -> Message:
-        message = super().__new__(cls, english.format(*values) if values else english)
-        message.chinese = chinese.format(*map(_convert_value, values)) if values else chinese
+        message = super().__new__(cls, str.format(english, *values) if values else english)
+        message.chinese = str.format(chinese, *map(_convert_value, values)) if values else chinese
         return message
+
+    def format(self, *values: object) -> Message:  # type: ignore[override]
+        """Insert the values into a message that was created without them."""
+        return Message(self, self.chinese, *values)
 
     def __str__(self) -> str:
         # So the text of an exception keeps both languages.
@@ -72,7 +76,7 @@ def remove_auxiliary(predicate: str) -> Message:
     return Message(predicate.removeprefix("was "), to_chinese(predicate))
 
 
-def place_on_node(name: str, node: str) -> Message:
+def place_on_node(name: str, node: str) -> str:
     return Message("{0} on {1}", "{1} 上的 {0}", name, node)
 
 

@@ -9,6 +9,7 @@ from functools import cached_property
 from yrnode.model.group import GroupRecord
 from yrnode.model.layout import RELAY, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import Tier
+from yrnode.model.message import Message
 from yrnode.model.replacement import Replacement, Replacements, SpareSettings
 from yrnode.model.revision import ConfigChange, ImageStage, RevisionCheck, RolloutState, name_revision
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
@@ -219,13 +220,19 @@ class RevisionView:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None
 
     def describe_unavailable(self, revision: str) -> str:
-        return self.unavailable.get(revision, "not loaded yet")
+        return self.unavailable.get(revision, Message("not loaded yet", "尚未加载"))
 
     def describe_wrong_image(self, image: str) -> str:
         """Return how a node's image differs from the current one. Empty also if one of them is not known."""
         if not self.current_image or image in ("", self.current_image):
             return ""
-        return f"has the image {image}, but {name_revision(self.current)} has {self.current_image}"
+        return Message(
+            "has the image {}, but {} has {}",
+            "的镜像为 {}，而{} 要求 {}",
+            image,
+            name_revision(self.current),
+            self.current_image,
+        )
 
     def is_outdated(self, target: str) -> bool:
         """Whether its components here have to stop before they get the assigned revision."""

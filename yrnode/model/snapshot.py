@@ -15,7 +15,7 @@ from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus
 from yrnode.model.standby import StandbyStatus
-from yrnode.model.traffic import RelayCounts, RelayUsage
+from yrnode.model.traffic import OpenCounts, RelayCounts, RelayUsage
 
 ETCD_UNREACHABLE = Cause(Reason.ETCD_UNAVAILABLE, Message("etcd unreachable", "etcd 不可达"))
 
@@ -72,6 +72,7 @@ class NodeView(FactView):
     relay_counts: RelayCounts | None = None
     relay_usage: tuple[RelayUsage, ...] = ()
     """One for each process."""
+    open_by_key: Mapping[str, OpenCounts] | None = None
     dropped_access_lines: Mapping[str, int] = field(default_factory=dict)
     """By cause, how many requests this node's relay has left out of its access log."""
     # DirectoryMonitor

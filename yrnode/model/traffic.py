@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from typing import NamedTuple, TypeVar
 
+from yrnode.model.grouping import group_pairs
 from yrnode.model.relay_losses import RequestGap
 
 MAX_GAP_S = 15.0
@@ -150,6 +152,31 @@ def sum_relay_counts(parts: Sequence[Mapping[str, int]]) -> RelayCounts:
     return RelayCounts(*(sum(int(part.get(key.name, 0)) for part in parts) for key in fields(RelayCounts)))
 
 
+class OpenCounts(NamedTuple):
+    """The open requests of one key. See `KeyTrafficJson`."""
+
+    requests: int = 0
+    waiting: int = 0
+    completion_tokens: int = 0
+
+
+class UsageCounts(NamedTuple):
+    """The ended requests of one key that count as usage, and their known tokens."""
+
+    requests: int = 0
+    prompt_tokens: int = 0
+    completion_tokens: int = 0
+
+
+Counts = TypeVar("Counts", OpenCounts, UsageCounts)
+
+
+def sum_by_key(kind: type[Counts], parts: Iterable[Mapping[str, Sequence[int]]]) -> dict[str, Counts]:
+    """Add up the counts of each key over several processes, nodes or periods."""
+    by_key = group_pairs(item for part in parts for item in part.items())
+    return {key: kind._make(map(sum, zip(*counts, strict=True))) for key, counts in by_key.items()}
+
+
 @dataclass(frozen=True)
 class ClientTraffic:
     """What a relay's clients have got, per second: in the last `WINDOW_S`, and by step, newest first."""
@@ -159,11 +186,13 @@ class ClientTraffic:
     """It ends with the oldest step that has a request."""
     unlogged_steps: tuple[int, ...] = ()
     """The positions of the steps for which the access log lacks requests."""
+    usage_by_key: Mapping[str, UsageCounts] | None = None
+    """The requests that have arrived in the last hour, by the name of their key."""
 
 
 @dataclass(frozen=True)
 class FailedRequest:
-    """The part of a `RequestRecord` that any reader of the status may see. So it does not name the client."""
+    """The part of a `RequestRecord` that any reader of the status may see. So it has no address."""
 
     id: str
     time: float
@@ -174,6 +203,7 @@ class FailedRequest:
     code: str
     rank: str
     duration_s: float
+    key_name: str = ""
 
 
 @dataclass(frozen=True)
@@ -218,3 +248,5 @@ class NodeTraffic:
     """The node compares their speed by the records of its relay."""
     busiest_clients: Mapping[str, int] = field(default_factory=dict)
     """See `RelayUsage`. Only nodes and the control socket may see these addresses."""
+    open_by_key: Mapping[str, OpenCounts] | None = None
+    """By the name of the key. None unless a relay reports them."""

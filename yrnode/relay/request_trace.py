@@ -169,6 +169,11 @@ class RequestTrace:
             _redact_key(record, key)
         return record
 
+    @property
+    def output_tokens(self) -> int:
+        """The tokens that the ranks have reported so far."""
+        return self._read_rank_counts().completion or 0
+
     def copy_open_record(self) -> RequestRecord:
         """Return the record as `yrnode requests` shows it, with the times and the tokens so far."""
         record = self.copy_record()

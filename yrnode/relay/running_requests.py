@@ -15,7 +15,16 @@ from msgspec import to_builtins
 from yrnode.relay.errors import RelayError
 from yrnode.relay.protocol.messages import RunningReport
 from yrnode.relay.protocol.outcome import AttemptOutcome
-from yrnode.relay.protocol.request_record import CANCELLED, PREFILL, REJECTED, SENT, STALL_S, RequestRecord
+from yrnode.relay.protocol.request_record import (
+    CANCELLED,
+    PREFILL,
+    QUEUED,
+    REJECTED,
+    SENT,
+    STALL_S,
+    WAITING,
+    RequestRecord,
+)
 from yrnode.relay.protocol.sample import RecordSample, RecordSampler
 
 if TYPE_CHECKING:
@@ -43,15 +52,19 @@ def describe_running(traces: Collection[RequestTrace]) -> RunningReport:
     groups = set()
     sampler = RecordSampler()
     silent: defaultdict[str, list[RequestRecord]] = defaultdict(list)
+    by_key: dict[str, list[int]] = {}
     for trace in traces:
         record = trace.record
+        if not trace.is_routine:
+            counts = by_key.setdefault(record.key_name, [0, 0, 0])
+            counts[:] = map(int.__add__, counts, (1, trace.stage in (QUEUED, WAITING), trace.output_tokens))
         if _is_silent(trace) and len(of_rank := silent[record.attempts[-1].rank]) < MAX_SILENT_STREAMS:
             of_rank.append(_copy_with_age(trace))
         groups.add(record.attempts[-1].group if record.attempts else "")
         if _is_compared(record):
             sampler.add(trace.copy_record())
     samples = [RecordSample(count=len(records), records=to_builtins(records)) for records in silent.values()]
-    return RunningReport(groups=sorted(groups), compared=sampler.take_samples(), silent=samples)
+    return RunningReport(groups=sorted(groups), compared=sampler.take_samples(), silent=samples, by_key=by_key)
 
 
 def _is_silent(trace: RequestTrace) -> bool:

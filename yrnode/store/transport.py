@@ -197,7 +197,8 @@ class EtcdTransport(ABC):
         try:
             return await run_with_timeout(work, deadline - time.monotonic())
         except asyncio.TimeoutError:
-            raise StoreUnavailable(format_error(endpoint, request.path, "no response in time")) from None
+            text = Message("no response in time", "响应超时")
+            raise StoreUnavailable(format_error(endpoint, request.path, text)) from None
 
     async def _get_token(self, endpoint: str, deadline: float) -> str:
         if self._credentials.user and not self._token:

@@ -8,6 +8,8 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from yrnode.model.message import Message
+
 MIN_FAILURES = 3
 LASTING_S = 20.0
 """Attempts also fail for a few seconds when etcd elects a leader or a program ends, which other problems explain."""
@@ -111,16 +113,38 @@ FAILURES = FailureCounter(ABANDONED_S)
 def _round_count(count: int) -> str:
     """Round down to one significant digit, because each new text of a problem is written to etcd."""
     digits = str(count)
-    return digits if count < 10 else f"at least {digits[0].ljust(len(digits), '0')}"
+    return digits if count < 10 else Message("at least {}", "至少 {}", digits[0].ljust(len(digits), "0"))
 
 
 def list_drops_and_failures(now: float) -> Iterator[tuple[str, str, FailureSummary]]:
     """Yield each drop and each lasting or frequent failure, with its subject and its message."""
     for subject, found in DROPS.list_recent(now).items():
-        yield subject, f"yrnode has dropped {subject}: {_round_count(found.count)}", found
+        yield (
+            subject,
+            Message("yrnode has dropped {}: {}", "yrnode 丢弃了数据（{}）：{}", subject, _round_count(found.count)),
+            found,
+        )
     for subject, found in FAILURES.list_recent(now).items():
         if found.in_a_row >= MIN_FAILURES and found.failing_s >= LASTING_S:
             count = _round_count(found.in_a_row)
-            yield subject, f"yrnode cannot {subject}: {count} attempts in a row have failed", found
+            yield (
+                subject,
+                Message(
+                    "yrnode cannot {}: {} attempts in a row have failed",
+                    "yrnode 的操作（{}）连续失败，次数：{}",
+                    subject,
+                    count,
+                ),
+                found,
+            )
         elif found.is_frequent:
-            yield subject, f"yrnode often cannot {subject}: {_round_count(found.count)} attempts have failed", found
+            yield (
+                subject,
+                Message(
+                    "yrnode often cannot {}: {} attempts have failed",
+                    "yrnode 的操作（{}）频繁失败，次数：{}",
+                    subject,
+                    _round_count(found.count),
+                ),
+                found,
+            )

@@ -9,8 +9,10 @@ const describeServingState = (state) => t(state.replace("-", " ").toUpperCase())
 
 function drawHeadline(state, since, now, lines, isPlanned = false) {
   const level = isPlanned ? "wait" : SERVING_LEVELS[state];
+  // Only a command stops or drains the service.
+  const remark = isPlanned || state === "stopped" ? t("planned") : "";
   return h("div", {class: "card head " + level, "data-key": "head", "data-state": state},
-    h("p", {class: "title"}, drawState(state, describeServingState(state) + bracket(isPlanned ? t("planned") : ""), level), " ",
+    h("p", {class: "title"}, drawState(state, describeServingState(state) + bracket(remark), level), " ",
       since ? h("span", {class: "num"}, t("for") + " ", drawAge(since, now)) : null),
     lines.filter(Boolean).map((line) => h("p", {}, line)));
 }

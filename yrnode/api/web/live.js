@@ -4,6 +4,7 @@ const SILENCE_LIMIT_MS = 15000;  // the status is sent at least every 5 s
 const AVAILABILITY_PERIOD_MS = 30000;
 const TRAFFIC_PERIOD_MS = 5000;
 const NPU_PERIOD_MS = 15000;
+const MAX_HELD_MS = 30000;
 const TITLE_PERIOD_MS = 10000;
 const main = document.getElementById("main");
 const link = document.getElementById("link");
@@ -24,7 +25,8 @@ let traffic = null;
 let trafficDueAt = 0;
 let npus = null;
 let npusDueAt = 0;
-const outdated = new Set();  // the paths whose last request has failed
+const outdated = new Map();  // for each path whose last value is shown again, the nodes that have not responded
+const loadedAt = new Map();
 let titleDueAt = 0;
 let receivedAt = Date.now();
 let silenceTimer = null;
@@ -56,7 +58,7 @@ function draw() {
     drawCards("Open incidents", "incident", status, now, Infinity), drawCards("Problems", "problem", status, now),
     drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
     drawCards("Configuration", "notice", status, now), markOutdated("/traffic", drawTraffic(traffic, pastIncidents, now)),
-    drawGroups(status), drawRouters(status), drawNodes(status), markOutdated("/npus", drawNpus(npus)),
+    markOutdated("/traffic", drawKeys(traffic)), drawGroups(status), drawRouters(status), drawNodes(status), markOutdated("/npus", drawNpus(npus)),
     markOutdated("/traffic", drawFailedRequests(traffic)),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
@@ -71,7 +73,9 @@ function drawTitle(state) {
 function markOutdated(path, section) {
   if (section && outdated.has(path)) {
     section.classList.add("outdated");
-    section.firstChild.append(bracket(t("outdated")));
+    const silent = outdated.get(path);
+    const names = silent.length > MAX_LISTED_NODES ? t("{0} nodes", silent.length) : silent.join(comma());
+    section.firstChild.append(bracket(names ? t("outdated: {0} does not respond", names) : t("outdated")));
   }
   return section;
 }
@@ -89,14 +93,21 @@ async function fetchJson(path) {
   return response.json();
 }
 
-/* Returns the last value again if the request fails. */
+/* Returns the last value again if the request fails. It also does for some time if a node has stopped responding,
+   because figures without its share would look like a drop. */
 async function refresh(path, last) {
   try {
     const value = await fetchJson(path);
+    const silent = last ? Object.keys(value.missing_nodes).filter((node) => !Object.hasOwn(last.missing_nodes, node)) : [];
+    if (silent.length && Date.now() - loadedAt.get(path) < MAX_HELD_MS) {
+      outdated.set(path, silent);
+      return last;
+    }
     outdated.delete(path);
+    loadedAt.set(path, Date.now());
     return value;
   } catch {
-    outdated.add(path);
+    outdated.set(path, []);
     return last;
   }
 }

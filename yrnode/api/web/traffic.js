@@ -1,4 +1,5 @@
-/* Draws the address for clients, the traffic of each group, that of the last hour, and the failed requests. */
+/* Draws the address for clients, the traffic of each group, that of the last hour and of each key, and the failed requests. */
+const NARROW_SCREEN = matchMedia("(max-width: 50rem)");  // as in page.css
 const HOUR_S = 3600;
 const STEP_S = 30;
 const SPIKE_FACTOR = 4;
@@ -15,7 +16,18 @@ const LATENCY_PLOTS = {
   first_token_s: ["median TTFT of clients", formatLatency], per_token_s: ["mean TPOT of clients", formatLatency],
   duration_s: ["mean request duration", formatLatency],
 };
-const FAILURE_COLUMNS = ["arrival", "status", "outcome", "request ID", "API", "model", "relay", "last attempt", "duration"];
+const FAILURE_COLUMNS = ["arrival", "status", "outcome", "request ID", "key", "API", "model", "relay", "last attempt", "duration"];
+const GAP_TEXTS = new Map([
+  ["crash", "a process of the relay died; {0} requests were lost, and their tokens are unknown"],
+  ["reboot", "the machine stopped; {0} requests were lost, and its last records and tokens are missing"],
+  ["disk", "the access log lacks {0} requests; the usage is complete"],
+]);
+const MAX_LISTED_KEYS = 8;
+const MAX_LISTED_KEYS_ON_PHONE = 3;
+const KEY_COLUMNS = {
+  open_requests: "open requests", waiting_requests: "of them waiting", open_completion_tokens: "output tokens so far",
+  requests: "requests in 1 h", prompt_tokens: "prompt tokens in 1 h", completion_tokens: "output tokens in 1 h",
+};
 const FAILURE_OUTCOMES = new Map([["lost", ["request lost", "bad"]], ["refused", ["refused by the relay", "warn"]],
   ["rejected", ["rejected by the rank", "warn"]]]);
 
@@ -58,11 +70,13 @@ function drawTrafficPlot(key, [name, format], history, incidents, now) {
       h("span", {}, t("now"))));
 }
 
-/* The rates of a step are those of the clients where the access logs have them, and otherwise those of the ranks. */
+/* The rates of a step are those of the clients where the access logs have them, and otherwise those of the ranks.
+   The logs lack the tokens of open streams, and the ranks' figure lacks those of a silent node, so the higher one counts. */
 function selectRates(step) {
   const ofRanks = (key) => (step.is_complete ? step[key] : null);
+  const tokens = [ofRanks("tokens_per_s"), step.response_tokens_per_s].filter((rate) => rate !== null);
   return {
-    ...step, tokens_per_s: ofRanks("tokens_per_s"), requests_per_s: step.responses_per_s ?? ofRanks("requests_per_s"),
+    ...step, tokens_per_s: tokens.length ? Math.max(...tokens) : null, requests_per_s: step.responses_per_s ?? ofRanks("requests_per_s"),
     errors_per_s: step.error_responses_per_s ?? ofRanks("errors_per_s"),
   };
 }
@@ -84,6 +98,28 @@ function drawTrafficTable({groups, total, clients}) {
       columns.map(([key, [, format]]) => h("td", {}, figures[key] === null ? "–" : format(figures[key]))))));
 }
 
+function drawGap({node, since, until, cause, requests}) {
+  const text = t(GAP_TEXTS.get(cause) ?? "{0} requests lack records or tokens", requests);
+  return h("p", {class: "gap warn num"}, t("gap on {0}, {1} to {2}", node, formatTime(since).slice(11, 19), formatTime(until).slice(11)),
+    colon(), text);
+}
+
+const nameKey = (name) => name || t("(no key)");
+
+function drawKeyTable(keys) {
+  return drawStackedTable(["key", ...Object.values(KEY_COLUMNS)], keys.map((key) =>
+    h("tr", {"data-key": "key " + key.key_name}, h("td", {class: "mono whole"}, nameKey(key.key_name)),
+      Object.keys(KEY_COLUMNS).map((column) => h("td", {}, key[column]?.toLocaleString("en") ?? "–")))));
+}
+
+function drawKeys(traffic) {
+  if (!traffic?.keys.length) return null;
+  const count = NARROW_SCREEN.matches ? MAX_LISTED_KEYS_ON_PHONE : MAX_LISTED_KEYS;
+  const more = traffic.keys.slice(count);
+  return drawSection("API keys", h("div", {class: "card usage"}, drawKeyTable(traffic.keys.slice(0, count)),
+    more.length > 0 && h("details", {}, h("summary", {}, t("{0} more", more.length)), drawKeyTable(more))));
+}
+
 function drawTraffic(traffic, incidents, now) {
   if (!traffic) return null;
   const more = traffic.endpoints.length - MAX_LISTED_ENDPOINTS;
@@ -93,9 +129,10 @@ function drawTraffic(traffic, incidents, now) {
       h("p", {class: "facts"}, h("span", {class: "mono url"}, url), t("model") + colon() + models.join(comma()))),
     more > 0 && h("p", {class: "soft"}, t("{0} more", more)),
     drawTrafficTable(traffic),
+    traffic.failed_count > 0 && h("p", {class: "soft"}, t("errors leave out the clients' own mistakes: status 4xx, except 429")),
     Object.entries(traffic.relays).map(([node, counts]) => h("p", {class: "num"}, t("relay on {0}, since its start", node) + colon() +
       ["answered", "delayed", "resumed", "refused", "lost", "waiting", "queued"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
-    drawMissingNodes(traffic.missing_nodes), drawMissingNodes(traffic.missing_logs, "without the clients of {0}"),
+    traffic.gaps.map(drawGap), drawMissingNodes(traffic.missing_nodes), drawMissingNodes(traffic.missing_logs, "without the clients of {0}"),
     h("ul", {class: "two"}, Object.entries({...RATE_PLOTS, ...LATENCY_PLOTS}).map(([key, plot]) =>
       drawTrafficPlot(key, plot, history, incidents ?? [], now))),
     incidents?.length > 0 && h("p", {class: "soft"}, t("shaded: incidents"))));
@@ -111,13 +148,14 @@ function drawFailedRequest(request) {
   const [outcome, level] = FAILURE_OUTCOMES.get(request.outcome) ?? [request.outcome, "warn"];
   return h("tr", {"data-key": request.at + request.id}, h("td", {}, drawTime(request.at)), h("td", {}, request.status || "–"),
     h("td", {}, drawState(request.outcome, t(outcome), level), request.code && h("p", {class: "mono soft"}, request.code)),
-    drawClientText(request.id, "id whole"), drawClientText(request.api), drawClientText(request.model),
+    drawClientText(request.id, "id whole"), h("td", {class: "mono"}, nameKey(request.key_name)),
+    drawClientText(request.api), drawClientText(request.model),
     [request.node, request.rank || "–"].map((name) => h("td", {class: "mono"}, name)), h("td", {}, formatLatency(request.duration_s)));
 }
 
 function drawFailedRequests(traffic) {
   if (!traffic?.failed_requests.length) return null;
-  return drawSection("Recent failed requests", h("details", {class: "card failures", open: true},
+  return drawSection("Recent failed requests", h("details", {class: "card failures", open: !NARROW_SCREEN.matches},
     h("summary", {}, t("{0} in the last hour at all relays; the worst are first", traffic.failed_count)),
     drawStackedTable(FAILURE_COLUMNS, traffic.failed_requests.map(drawFailedRequest))));
 }

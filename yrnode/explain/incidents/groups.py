@@ -132,7 +132,7 @@ def _evaluate_phases(
 def _evaluate_faults(faults: Sequence[Problem], snapshot: Snapshot) -> HeadlinePart:
     since = min(snapshot.to_monotonic(problem.since) for problem in faults)
     if any(problem.cause.reason is Reason.ASLEEP for problem in faults):
-        return HeadlinePart(Condition.STOPPED, since, "asleep")
+        return HeadlinePart(Condition.STOPPED, since, Message("asleep", "休眠中"))
     return HeadlinePart(Condition.UNHEALTHY, since)
 
 

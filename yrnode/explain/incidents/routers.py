@@ -24,6 +24,7 @@ from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.message import Message, place_on_node
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.text import join_names
 from yrnode.policy.cluster.node_faults import is_about_router
 from yrnode.policy.components import routers
 
@@ -38,6 +39,7 @@ _RANKS = {
 }
 """The router with the lowest one stands for all. A stop on purpose must not hide the failure of another."""
 _FAILURE_RANK = 3
+_NOT_IN_ROUTER = Message("not in the router", "尚未加入路由")
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,23 @@ def evaluate_routers(
     others = {place_on_node(ROUTER, node): part for node, part in by_node.items() if part is not by_node[best]}
     serving = {node: unrouted[node] for node, part in by_node.items() if part.condition is Condition.READY}
     lacking = _select_lacking_replicas(serving, unrouted[best], snapshot)
+    if by_node[best].condition is Condition.STARTING and (
+        awaited := _list_awaited(health.get(best), groups, snapshot)
+    ):
+        return Routers(by_node, {ROUTER: HeadlinePart(Condition.READY), **others}, awaited, found)
     return Routers(by_node, {ROUTER: by_node[best], **others}, lacking, found)
+
+
+def _list_awaited(
+    health: NodeHealth | None, groups: Mapping[str, HeadlinePart], snapshot: Snapshot
+) -> dict[str, HeadlinePart]:
+    """Return the ready groups that a running router has yet to add. The headline names them instead of the router."""
+    reported = health.revisions.components.get(ROUTER) if health else None
+    if health is None or reported is None or reported.state is not ComponentState.READY:
+        return {}
+    lacking = (name for name in snapshot.router_layout.groups if name not in (health.routed_groups or ()))
+    ready = (name for name in lacking if groups[name].condition is Condition.READY)
+    return dict.fromkeys(ready, HeadlinePart(Condition.STARTING, None, _NOT_IN_ROUTER))
 
 
 def _select_lacking_replicas(
@@ -203,11 +221,7 @@ def _find_unrouted_replicas(
                 Condition.READY, None, Message("but unreachable from the router", "但路由无法访问"), is_unrouted=True
             )
             continue
-        detail = (
-            Message("from the router", "从路由访问")
-            if name in routed
-            else Message("not in the router", "尚未加入路由")
-        )
+        detail = Message("from the router", "从路由访问") if name in routed else _NOT_IN_ROUTER
         parts[name] = HeadlinePart(conditions.get(name, router.condition), router.since, detail, is_unrouted=True)
     return parts
 
@@ -257,7 +271,7 @@ def _find_routing_problem(
     if unrouted and not reachable:
         # A node publishes a limited number of problems, but always the names of these groups.
         return Problem(explain_unreachable_groups(list(unrouted), node=node), since)
-    target = ", ".join(reachable) or Message("the ready ranks", "就绪的 rank")
+    target = join_names(reachable) or Message("the ready ranks", "就绪的 rank")
     error = snapshot.router.error if snapshot.router and node == snapshot.node_name else ""
     cause = Cause(
         Reason.NOT_ROUTED, Message("passes no requests to {}", "未向 {} 转发请求", target), error, ROUTER, node

@@ -240,7 +240,7 @@ def _is_fault(name: str, part: HeadlinePart, has_incident: bool, snapshot: Snaps
         return True
     if part.condition is Condition.STARTING:
         # A ready replica is not in the router.
-        return bool(part.detail) and not is_being_added(name, part, snapshot)
+        return part.is_unrouted and not is_being_added(name, part, snapshot)
     if part.condition is Condition.RESTARTING:
         return has_incident or not part.detail
     nodes = _list_router_nodes(name, snapshot)

@@ -52,7 +52,7 @@ class TrafficHistory:
         steps = self._steps.setdefault(group, {})
         counts = Flow(sample.counts.requests, sample.counts.tokens, sample.counts.errors)
         # After a pause of the daemon, a sample covers several steps. In the last one alone, it would be a peak.
-        for number, seconds in _split_into_steps(sample.since, sample.until):
+        for number, seconds in split_into_steps(sample.since, sample.until):
             steps[number] = steps.get(number, _NO_FLOW) + counts * (seconds / (sample.until - sample.since))
         while len(steps) > STEPS + 1:
             del steps[min(steps)]
@@ -60,7 +60,7 @@ class TrafficHistory:
     def observe_groups(self, groups: Collection[str], running: Collection[str | None], now: float) -> None:
         """Record that the daemon runs, which groups the node has, and which of them have a running rank on it."""
         if self._observed_at is not None and now - self._observed_at < MAX_GAP_S:
-            for number, seconds in _split_into_steps(self._observed_at, now):
+            for number, seconds in split_into_steps(self._observed_at, now):
                 self._measured_s[number] = self._measured_s.get(number, 0.0) + seconds
         self._observed_at = now
         while len(self._measured_s) > STEPS + 1:
@@ -88,7 +88,7 @@ class TrafficHistory:
         return NodeTraffic(self.sum_groups(now), history, unmeasured_steps=tuple(unmeasured) if history else ())
 
 
-def _split_into_steps(since: float, until: float) -> Iterator[tuple[int, float]]:
+def split_into_steps(since: float, until: float) -> Iterator[tuple[int, float]]:
     """Yield the number of each step of the history that the period touches, and the seconds in it."""
     last = int(until // STEP_S)
     for number in range(max(int(since // STEP_S), last - STEPS), last + 1):

@@ -151,7 +151,12 @@ class GroupCoordinator:
             if group.name in self.node_state.groups:
                 self._save_group(self.node_state.groups[group.name])
 
-        self.follow_save(group.name, save, "cannot save the group's record: {}; retrying", repeat)
+        self.follow_save(
+            group.name,
+            save,
+            Message("cannot save the group's record: {}; retrying", "无法保存组记录：{}；正在重试"),
+            repeat,
+        )
         return save.done() and save.exception() is None
 
     def save_requests(self) -> Future[None]:
@@ -159,7 +164,10 @@ class GroupCoordinator:
         self.registrar.publish()
         stopped = operator_requests.list_stop_requests(self.node_state)
         save = self.persisted_state.save_requests(stopped, self.node_state.operator_requests)
-        problem = "cannot save operators' requests: {}; they apply, but are lost if yrnode restarts"
+        problem = Message(
+            "cannot save operators' requests: {}; they apply, but are lost if yrnode restarts",
+            "无法保存运维请求：{}；请求已生效，但 yrnode 重启后会丢失",
+        )
         self.follow_save("yrnode", save, problem, self.save_requests)
         return save
 

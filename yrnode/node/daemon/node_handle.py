@@ -95,6 +95,7 @@ class NodeHandle:
             holds_address=self.supervisor.node_state.holds_router_address,
             recorded_groups=self.supervisor.node_state.recorded_groups,
             busiest_clients=dict(open_requests),
+            open_by_key=self.supervisor.node_state.open_by_key,
         )
 
     async def collect_npus(self) -> dict[str, NodeNpus | str]:

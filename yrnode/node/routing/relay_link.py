@@ -11,10 +11,11 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.incident import PoisonRequest
 from yrnode.model.layout import ROUTER
+from yrnode.model.message import Message
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.text import shorten_names
-from yrnode.model.traffic import RelayUsage, sum_relay_counts
+from yrnode.model.traffic import OpenCounts, RelayUsage, sum_by_key, sum_relay_counts
 from yrnode.node.problems import report_problems
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
@@ -42,15 +43,27 @@ from yrnode.util.timing import wait_for_event
 MAX_PUBLISHED = 16
 OVERLOAD = Cause(
     Reason.OVERLOAD,
-    "the service is overloaded",
-    "requests get status 429 or 503, and wait in the relay; add a replica, or let the ranks queue more requests",
+    Message("the service is overloaded", "服务过载"),
+    Message(
+        "requests get status 429 or 503, and wait in the relay; add a replica, or let the ranks queue more requests",
+        "请求收到状态码 429 或 503，并在中继中等待；请增加副本，或允许 rank 排队更多请求",
+    ),
 )
 LONG_WAIT_S = 30.0
 """A longer wait in the fair queue is an overload. The problem stays for this time too, so that it does not flap."""
 LIMIT_DETAILS: dict[RelayLimit, str] = {
-    "processes": "requests are delayed or get status 503; raise it if the host has idle cores",
-    "max_bytes": "requests get status 503; raise it if the ranks serve and the host has the memory",
-    "max_waiting": "requests get status 503; fix any outage first, and otherwise add a replica",
+    "processes": Message(
+        "requests are delayed or get status 503; raise it if the host has idle cores",
+        "请求被延迟或收到状态码 503；若主机有空闲 CPU 核，请调高该值",
+    ),
+    "max_bytes": Message(
+        "requests get status 503; raise it if the ranks serve and the host has the memory",
+        "请求收到状态码 503；若 rank 正常且主机内存充足，请调高该值",
+    ),
+    "max_waiting": Message(
+        "requests get status 503; fix any outage first, and otherwise add a replica",
+        "请求收到状态码 503；请先排除服务中断，否则请增加副本",
+    ),
 }
 
 
@@ -98,6 +111,7 @@ class RelayLink:
         """Record the reports of the other instances. `prepared`: those that have all ranks and rules."""
         self._other_reports = [report for own in reports.values() for report in own]
         self.state.has_overlapping_relays = bool(self._other_reports)
+        self._record_open_requests()
         now = time.monotonic()
         with self.state.catch("request records"):
             ended = (sample for report in self._other_reports for sample in report["samples"])
@@ -138,7 +152,13 @@ class RelayLink:
         if is_outdated != self.state.has_outdated_router:
             self.state.has_outdated_router = is_outdated
             cause = Cause(
-                Reason.DEGRADED, "has a different API key than a group until yrnode rollout finishes", "", ROUTER
+                Reason.DEGRADED,
+                Message(
+                    "has a different API key than a group until yrnode rollout finishes",
+                    "在 yrnode rollout 完成之前，其 API 密钥与某个组不一致",
+                ),
+                "",
+                ROUTER,
             )
             found = {ROUTER: cause} if is_outdated else {}
             report_problems(self.state, self.events, "router key", found)
@@ -153,6 +173,7 @@ class RelayLink:
         reports = _select_latest(reports, self._reports)
         self._report_replacements(reports)
         self._reports = reports
+        self._record_open_requests()
         self._record_key_digest()
         if not reports:
             self._late_until = 0.0
@@ -182,8 +203,20 @@ class RelayLink:
         for number, (report, earlier) in enumerate(zip(reports, self._reports, strict=False)):
             if report["replacements"] > earlier["replacements"]:
                 relay = get_entrance(self.state.create_snapshot(time.monotonic()))
-                message = f"process {number} has ended, and its open requests are lost; see yrnode logs {relay}"
+                message = Message(
+                    "process {} has ended, and its open requests are lost; see yrnode logs {}",
+                    "进程 {} 已退出，其在途请求已丢失；请查看 yrnode logs {}",
+                    number,
+                    relay,
+                )
                 self.events.emit(relay, EventType.PROCESS_REPLACED, Cause(Reason.EXITED, message))
+
+    def _record_open_requests(self) -> None:
+        """Add up the open requests of all instances, because an earlier one finishes its own after a handover."""
+        reports = [report["running"] for report in (*self._reports, *self._other_reports)]
+        # Delete in 0.9.0: a relay of 0.7.0 lacks the key.
+        is_known = reports and all("by_key" in report for report in reports)
+        self.state.open_by_key = sum_by_key(OpenCounts, (each["by_key"] for each in reports)) if is_known else None
 
     def _record_requests(self, reports: Sequence[RelayReport]) -> None:
         now = time.monotonic()
@@ -207,7 +240,11 @@ class RelayLink:
         if time.monotonic() < self._late_until:
             limits.add("processes")
         problems: dict[str, Cause] = {
-            limit: Cause(Reason.OVERLOAD, f"the relay has reached its limit router.relay.{limit}", detail)
+            limit: Cause(
+                Reason.OVERLOAD,
+                Message("the relay has reached its limit router.relay.{}", "中继已达到上限 router.relay.{}", limit),
+                detail,
+            )
             for limit, detail in LIMIT_DETAILS.items()
             if limit in limits
         }
@@ -232,11 +269,29 @@ class RelayLink:
 
 
 def _explain_wait(wait: QueueWait) -> Cause:
-    message = f"requests wait more than {LONG_WAIT_S:g} s for a seat at {shorten_names(wait['groups'])}"
+    message = Message(
+        "requests wait more than {0:g} s for a seat at {1}",
+        "请求在 {1} 的排队时间超过 {0:g} 秒",
+        LONG_WAIT_S,
+        shorten_names(wait["groups"]),
+    )
     if not wait["holder"]:
-        return Cause(Reason.OVERLOAD, message, "no client holds most of the seats; add a replica")
-    advice = "list its requests with yrnode requests --open; --cancel ends them, and max_tokens limits their length"
-    return Cause(Reason.OVERLOAD, message, f"client {wait['holder']} holds most of the seats; {advice}")
+        return Cause(
+            Reason.OVERLOAD,
+            message,
+            Message("no client holds most of the seats; add a replica", "没有客户端占用大部分并发额度；请增加副本"),
+        )
+    advice = Message(
+        "list its requests with yrnode requests --open; --cancel ends them, and max_tokens limits their length",
+        "可用 yrnode requests --open 列出其请求，用 --cancel 终止，用 max_tokens 限制长度",
+    )
+    return Cause(
+        Reason.OVERLOAD,
+        message,
+        Message(
+            "client {} holds most of the seats; {}", "客户端 {} 占用了大部分并发额度；{}", wait["holder"], advice
+        ),
+    )
 
 
 def _load_samples(samples: Iterable[RecordSample], now: float) -> Iterator[SampledRequest]:
@@ -269,7 +324,7 @@ def _describe_active(snapshot: Snapshot) -> RelayRoutes:
 
 def _explain(request: PoisonRequest, component: str) -> Cause:
     detail = f"it has crashed the engine repeatedly, last in {request.incident or 'an incident'}"
-    return Cause(Reason.DEADLY_REQUEST, f"refuses request {request}", detail, component)
+    return Cause(Reason.DEADLY_REQUEST, Message("refuses request {}", "拒绝请求 {}", request), detail, component)
 
 
 def build_log_settings(cluster: Cluster, relay: ComponentSpec | None) -> AccessLogSettings:

@@ -66,7 +66,9 @@ class EscalationTracker:
 
     def _start_save(self) -> None:
         self._save = self._groups.persisted_state.save_escalation(self._node_state.escalation)
-        problem = "cannot save the state of the remedies: {}; retrying"
+        problem = Message(
+            "cannot save the state of the remedies: {}; retrying", "无法保存修复措施的状态：{}；正在重试"
+        )
         self._groups.follow_save(ESCALATION_TARGET, self._save, problem, self._start_save)
 
 
@@ -102,7 +104,12 @@ class Routing:
         """Save the known backends, because after a reboot the router may have to start without etcd."""
         self._saved_backends = self._node_state.known_backends
         save = self._groups.persisted_state.save_backends(self._saved_backends)
-        self._groups.follow_save(ROUTER, save, "cannot save its backends: {}; retrying", self._save_backends)
+        self._groups.follow_save(
+            ROUTER,
+            save,
+            Message("cannot save its backends: {}; retrying", "无法保存其后端：{}；正在重试"),
+            self._save_backends,
+        )
 
     async def stop_traffic(self, name: str, is_killed: bool) -> None:
         """Keep new requests away from a component of this node that is about to stop."""

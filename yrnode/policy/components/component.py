@@ -16,6 +16,7 @@ from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, Co
 from yrnode.model.message import Message, add_remark
 from yrnode.model.revision import name_revision
 from yrnode.model.terms import name_state
+from yrnode.model.text import join_names
 from yrnode.policy.cluster import fences, images, operator_requests, replacements
 from yrnode.policy.components import (
     cache,
@@ -336,7 +337,7 @@ def _update_health(component: ComponentView, facts: Facts) -> ComponentAction | 
     if component.state is ComponentState.STARTING:
         if not _is_start_complete(component):
             return None
-        checks = ", ".join(check.name for check in component.spec.gates)
+        checks = join_names(check.name for check in component.spec.gates)
         cause = Cause(Reason.READY, Message("passed checks {}", "已通过检查 {}", checks))
         return ComponentAction(ComponentOperation.MARK_READY, component.name, cause)
     problem = find_health_problem(component, facts)

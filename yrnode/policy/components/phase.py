@@ -106,17 +106,13 @@ def _determine_phase(group: GroupView, facts: Facts) -> tuple[Phase, str]:
     if state is GroupState.RUNNING:
         return (Phase.READY if all(member.state in PAST_STARTUP for member in wanted) else Phase.STARTING), ""
     unready = {member.name: component.find_unready_dependencies(member, facts) for member in wanted}
-    details = [
+    details: list[str] = [
         Message("{} needs {}", "{} 需要 {}", name, join_names(dependencies))
         for name, dependencies in unready.items()
         if dependencies
     ]
     causes = {member.name: member.cause for member in wanted if member.cause and not member.is_clean}
-    details += [
-        Message("{} {}", "{} {}", name, cause.message)
-        for name, cause in causes.items()
-        if cause.reason in HOST_PROBLEMS
-    ]
+    details += [f"{name} " + cause.message for name, cause in causes.items() if cause.reason in HOST_PROBLEMS]
     is_clean = all(member.is_clean for member in wanted)
     return (Phase.CLEAN, "") if is_clean and not details else (Phase.STOPPING, join_messages("; ", details))
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from yrnode.model.derived import derive_once
 from yrnode.model.facts import Facts
+from yrnode.model.message import Message
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, get_number, split_id
 from yrnode.model.rollout_target import StatePlace
@@ -91,11 +92,17 @@ def _index_component_rollouts(facts: Facts) -> dict[str, dict[str, ComponentRoll
 def find_change_blocker(facts: Facts) -> str:
     """Return why `apply` and `rollout` are rejected at present, or an empty string."""
     if not facts.etcd_available or not facts.cluster_synced:
-        return "etcd is unreachable; nothing was changed; retry when it is back"
+        return Message(
+            "etcd is unreachable; nothing was changed; retry when it is back",
+            "etcd 不可达；未做任何更改；请在其恢复后重试",
+        )
     if facts.write_rejection is not None:
-        return "etcd rejects writes; see yrnode status"
+        return Message("etcd rejects writes; see yrnode status", "etcd 拒绝写入；请查看 yrnode status")
     known = [node.health.revisions.current for node in facts.cluster.nodes.values()]
     known += [] if facts.revisions.is_provisional else [facts.revisions.current]
     if not facts.records_restored or max(map(get_number, known), default=0) > get_number(facts.cluster.current_id):
-        return "etcd lost data, which the nodes are restoring; retry in a few seconds"
+        return Message(
+            "etcd lost data, which the nodes are restoring; retry in a few seconds",
+            "etcd 丢失了数据，各节点正在恢复；请稍后重试",
+        )
     return protocol.describe_mismatch(facts)

@@ -9,6 +9,7 @@ from yrnode.model.derived import derive_once
 from yrnode.model.facts import Facts
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import GroupLayout
+from yrnode.model.message import Message
 from yrnode.model.revision import RolloutState
 from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
 from yrnode.policy.components.cached_blocks import MAX_KINDS, find_collision
@@ -75,15 +76,24 @@ def _find_reasons(
     reasons = {}
     if settings := describe_block_change(name, old, get_next(name), facts):
         users = (other for other, theirs in others.items() if theirs.is_cache or theirs.block_format)
-        reasons = dict.fromkeys(users, f"the cached blocks are not valid after {name} changes {settings}")
+        reasons = dict.fromkeys(
+            users,
+            Message(
+                "the cached blocks are not valid after {} changes {}", "{} 修改 {} 后缓存块将失效", name, settings
+            ),
+        )
     for other in list_groups_on(new.nodes, facts):
         if other in others and (overlap := new.find_overlap(others[other])):
-            reasons[other] = f"{name} needs its {overlap}"
+            reasons[other] = Message("{} needs its {}", "{} 需要其 {}", name, overlap)
     if _changes(facts, name, get_next(name)):
         for other in (others.keys() & old.peer_set) | (others.keys() & new.peer_set):
             if _must_change_together(name, other, get_next, facts):
-                reasons[other] = f"it is the peer of {name}"
-    return reasons | {other: f"it restarts with {name}" for other in old.coupled_groups if other in others}
+                reasons[other] = Message("it is the peer of {}", "它是 {} 的对端", name)
+    return reasons | {
+        other: Message("it restarts with {}", "它随 {} 一同重启", name)
+        for other in old.coupled_groups
+        if other in others
+    }
 
 
 def _must_change_together(name: str, peer: str, get_next: Callable[[str], str], facts: Facts) -> bool:

@@ -12,6 +12,7 @@ from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import ROUTER, find_cache
 from yrnode.model.lifecycle import Tier
+from yrnode.model.message import Message
 from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.policy.cluster.fences import list_fenced_members
@@ -148,28 +149,56 @@ def find_rejection(plan: RolloutPlan, facts: Facts) -> str:
     current = name_revision(revisions.current)
     names = (plan.target, *plan.joined)
     if (newer := choose_current(facts)) != revisions.current or revisions.is_provisional:
-        return f"this node cannot use {name_revision(newer)}: {revisions.describe_unavailable(newer)}"
+        return Message(
+            "this node cannot use {}: {}",
+            "本节点无法使用{}：{}",
+            name_revision(newer),
+            revisions.describe_unavailable(newer),
+        )
     for name in (ALL_TARGETS, *names):
         if is_paused(name, facts):
-            return f"{name} is paused; first run: yrnode resume {name}"
+            return Message(
+                "{} is paused; first run: yrnode resume {}", "{} 已暂停自愈；请先执行：yrnode resume {}", name, name
+            )
     for name in names:
         if name in facts.group_layouts and revisions.get_layout(revisions.current, name) is None:
-            reason = f", and {plan.joined[name]}" if name in plan.joined else ""
-            return f"{current} does not have {name}{reason}; first run: yrnode stop {name}"
+            reason = Message(", and {}", "，且{}", plan.joined[name]) if name in plan.joined else ""
+            return Message(
+                "{} does not have {}{}; first run: yrnode stop {}",
+                "{} 不包含 {}{}；请先执行：yrnode stop {}",
+                current,
+                name,
+                reason,
+                name,
+            )
     for first, other in find_requested_rollouts(facts).items():
         if first != plan.target and not {first, *other.joined_groups}.isdisjoint(names):
-            return f"the rollout of {first} is in progress; retry when it has finished"
+            return Message(
+                "the rollout of {} is in progress; retry when it has finished", "{} 正在上线；请在其完成后重试", first
+            )
     for node in _list_nodes(plan, facts):
         if node not in facts.cluster.nodes:
-            return f"{current} needs node {node}, which is absent; start yrnode there, or apply a revision without it"
+            return Message(
+                "{} needs node {}, which is absent; start yrnode there, or apply a revision without it",
+                "{} 需要节点 {}，但该节点离线；请在该节点上启动 yrnode，或应用不含该节点的修订版本",
+                current,
+                node,
+            )
         check = facts.cluster.nodes[node].health.revisions.check
         if check.revision == revisions.current and check.is_unusable:
             # The target would stop, and without a failed start it would not return.
-            return f"node {node} rejects {current}: {check.problem}"
+            return Message(
+                "node {0} rejects {1}: {2}", "{1} 未通过节点 {0} 的校验：{2}", node, current, check.problem
+            )
     restarting = (name for name in names if not _can_wait_for_nodes(name, plan, facts))
     for record in filter(None, (get_group_record(name, facts) for name in restarting)):
         for node in sorted(set(record.nodes) - facts.cluster.nodes.keys() - facts.cluster.fences.keys()):
-            return f"node {node} is absent; if it is powered off, first run: yrnode fence {node} --confirm-off"
+            return Message(
+                "node {} is absent; if it is powered off, first run: yrnode fence {} --confirm-off",
+                "节点 {} 离线；若已关机，请先执行：yrnode fence {} --confirm-off",
+                node,
+                node,
+            )
     if plan.target in revisions.targets and revisions.targets[plan.target].needs_quorum:
         return _find_unready_member(plan, facts)
     return _find_missing_node(plan, facts)
@@ -199,7 +228,16 @@ def _find_unready_member(plan: RolloutPlan, facts: Facts) -> str:
     statuses = (status for status in list_target_statuses(facts) if status.name == plan.target)
     ready = {status.node for status in statuses if status.progress is RolloutProgress.READY}
     unready = sorted(set(facts.names.component_nodes[plan.target]) - ready - {plan.member})
-    return f"{plan.target} on {unready[0]} is not ready, and its members restart one at a time" if unready else ""
+    return (
+        Message(
+            "{0} on {1} is not ready, and its members restart one at a time",
+            "{1} 上的 {0} 尚未就绪，而其成员需要逐个重启",
+            plan.target,
+            unready[0],
+        )
+        if unready
+        else ""
+    )
 
 
 def _list_nodes(plan: RolloutPlan, facts: Facts) -> list[str]:
@@ -236,7 +274,12 @@ def evaluate_checks(plan: RolloutPlan, facts: Facts, accepted: Mapping[str, str]
     current = facts.revisions.current
     reports = collect_revision_reports(facts)
     problems = [
-        f"{name} would read the cached blocks of {other}, because the paths of their models have the same last part"
+        Message(
+            "{} would read the cached blocks of {}, because the paths of their models have the same last part",
+            "{} 会读到 {} 的缓存块，因为两者模型路径的最后一段相同",
+            name,
+            other,
+        )
         for name in (plan.target, *plan.joined)
         for other, settings in find_shared_keys(name, facts).items()
         if "model" in settings
@@ -249,11 +292,25 @@ def evaluate_checks(plan: RolloutPlan, facts: Facts, accepted: Mapping[str, str]
                 unfinished.append(f"{node} to check {name_revision(current)}")
             continue
         if check.problem:
-            problems.append(f"node {node} rejects {name_revision(current)}: {check.problem}")
+            problems.append(
+                Message(
+                    "node {0} rejects {1}: {2}",
+                    "{1} 未通过节点 {0} 的校验：{2}",
+                    node,
+                    name_revision(current),
+                    check.problem,
+                )
+            )
         for name in sorted(check.flags.keys() & {plan.target, *plan.joined}):
             if check.flags[name].result is FlagResult.REJECTED:
-                problem = f"vLLM on {node} rejects the flags of {name}: {check.flags[name].detail}"
-                problems.append(f"{problem} ({describe_reduction(name_flag_check(name))})")
+                problem = Message(
+                    "vLLM on {0} rejects the flags of {1}: {2}",
+                    "{1} 的参数未通过 {0} 上 vLLM 的校验：{2}",
+                    node,
+                    name,
+                    check.flags[name].detail,
+                )
+                problems.append(Message("{} ({})", "{}（{}）", problem, describe_reduction(name_flag_check(name))))
             elif check.flags[name].result is FlagResult.CHECKING:
                 unfinished.append(f"vLLM on {node} to check the flags of {name}")
     return problems, unfinished
@@ -280,10 +337,25 @@ def _list_early_handoff_changes(plan: RolloutPlan, facts: Facts) -> list[str]:
     if plan.target == ROUTER and new.hands_off:
         serving = (name for name in new.groups if name in layouts and may_serve(name, facts))
         lacking = (name for name in serving if new.is_stage(name) and not layouts[name].hands_off)
-        return [f"{name} runs without the relay's handoff; first run: yrnode rollout {name}" for name in lacking]
+        return [
+            Message(
+                "{} runs without the relay's handoff; first run: yrnode rollout {}",
+                "{} 未启用中继的交接；请先执行：yrnode rollout {}",
+                name,
+                name,
+            )
+            for name in lacking
+        ]
     losing = [name for name in plan.interrupted if layouts[name].hands_off and name in (plan.target, *plan.joined)]
     if losing and any(status.passes_stages_on for status in list_target_statuses(facts)):
-        return [f"the relay still needs the handoff of {losing[0]}; first run: yrnode rollout {ROUTER}"]
+        return [
+            Message(
+                "the relay still needs the handoff of {}; first run: yrnode rollout {}",
+                "中继仍需要 {} 的交接；请先执行：yrnode rollout {}",
+                losing[0],
+                ROUTER,
+            )
+        ]
     return []
 
 
@@ -297,7 +369,14 @@ def _evaluate_services(plan: RolloutPlan, facts: Facts) -> tuple[list[str], list
     for name in plan.interrupted:
         takes_current = name in (plan.target, *plan.joined)
         if broken := find_broken_service(name, facts, takes_current=takes_current):
-            problems.append(f"{name} cannot start without {broken}; it was not restarted (--force skips this check)")
+            problems.append(
+                Message(
+                    "{} cannot start without {}; it was not restarted (--force skips this check)",
+                    "{} 缺少 {} 便无法启动，因此未重启（--force 可跳过此检查）",
+                    name,
+                    broken,
+                )
+            )
         awaited += describe_unready_services(name, facts, takes_current=takes_current)
     return problems, awaited
 
@@ -314,7 +393,9 @@ def _evaluate_backends(facts: Facts) -> tuple[list[str], list[str]]:
         return [], []
     missing = [name for name in new.groups if name not in serving]
     problems = [
-        f"{status.name} does not serve; the router keeps its current groups"
+        Message(
+            "{} does not serve; the router keeps its current groups", "{} 未提供服务；路由保留当前的组", status.name
+        )
         for status in list_target_statuses(facts)
         if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED)
     ]
@@ -333,7 +414,14 @@ def _evaluate_other_nodes(plan: RolloutPlan, facts: Facts) -> tuple[list[str], l
     awaited = [node for node in _list_nodes(plan, facts) if node != plan.member and node not in others]
     for node, other in others.items():
         if other.progress is RolloutProgress.FAILING and not other.is_pending:
-            problems.append(f"it fails on {node}, so it was not changed on {plan.member} (--force skips this check)")
+            problems.append(
+                Message(
+                    "it fails on {}, so it was not changed on {} (--force skips this check)",
+                    "它在 {} 上运行失败，因此未在 {} 上变更（--force 可跳过此检查）",
+                    node,
+                    plan.member,
+                )
+            )
         is_restarting = other.progress in (RolloutProgress.REQUESTED, RolloutProgress.STARTING)
         if is_restarting or (other.progress is RolloutProgress.WAITING and not other.is_pending):
             awaited.append(node)
@@ -348,7 +436,13 @@ def _list_remaining_users(removed: TargetStatus, statuses: list[TargetStatus], f
     running = facts.revisions.rendered.get(removed.rollout.revision)
     users = running.needed_by.get(removed.name, ()) if running else ()
     return [
-        f"{group.name} may still need it; first run: yrnode {'stop' if group.is_removed else 'rollout'} {group.name}"
+        Message(
+            "{} may still need it; first run: yrnode {} {}",
+            "{} 可能仍需要它；请先执行：yrnode {} {}",
+            group.name,
+            "stop" if group.is_removed else "rollout",
+            group.name,
+        )
         for group in statuses
         if group.name in users
         and (group.is_pending or group.is_removed)

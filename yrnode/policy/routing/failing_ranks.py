@@ -79,7 +79,7 @@ def find_failing_ranks(evidence: ReplicaEvidence) -> Iterator[ReplicaFinding]:
         ranks = sorted(rank for rank in by_rank if _is_failing(by_rank[rank], successes.get(rank, ()), facts.now))
         if ranks:
             last = [each.symptom for each in own if each.rank in ranks][-1]
-            message = last.kind.value.format(ranks=shorten_names(ranks))
+            message = last.kind.value.format(shorten_names(ranks))
             yield ReplicaFinding(group, Cause(reason, message, _describe_symptom(last), group), tuple(ranks))
 
 

@@ -38,9 +38,12 @@ _FAULTS = {outcome.name.lower(): outcome for outcome in AttemptOutcome if outcom
 class SymptomKind(Enum):
     """Each value completes "the replica"."""
 
-    REJECTS = "rejects requests at {ranks} that another replica accepts"
-    FAILS = "fails requests at {ranks} while another replica serves"
-    BREAKS = "has responses that stall or break at {ranks}, so the relay prefers the others"
+    REJECTS = Message("rejects requests at {} that another replica accepts", "的 {} 拒绝了其他副本能接受的请求")
+    FAILS = Message("fails requests at {} while another replica serves", "的 {} 处理请求失败，而其他副本正常")
+    BREAKS = Message(
+        "has responses that stall or break at {}, so the relay prefers the others",
+        "的 {} 响应停顿或中断，中继将优先使用其他副本",
+    )
 
 
 @dataclass(frozen=True)

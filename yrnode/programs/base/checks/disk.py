@@ -66,7 +66,7 @@ def read_disk_uses(name: str, path: Path, writer: str) -> list[ResourceUse]:
     # The space of /dev/shm is a resource of its own.
     if device != get_device(Path("/dev/shm")):  # noqa: S108
         used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
-        note = f"of the components, {writer}" if writer else ""
+        note = Message("of the components, {}", "各组件中，{}", writer) if writer else ""
         uses.append(create_use(Resource.DISK_SPACE, used, used + disk.f_bavail * disk.f_frsize, note=note))
     return [use for use in uses if 0 < use.used <= use.limit]
 
@@ -80,7 +80,7 @@ def find_unwritable(paths: Iterable[Path]) -> str:
                 # Reserves the space without writing: a start must not wait for a slow disk.
                 os.posix_fallocate(fd, 0, START_BYTES)
         except OSError as e:
-            return Message("{} {}", "{} {}", path, explain_write_error(path, e))
+            return f"{path} " + explain_write_error(path, e)
     return ""
 
 
@@ -155,8 +155,8 @@ class DiskGrowth:
         """Return the name and description of the component that fills a device: the fastest writer, or else the one
         with the largest files. Both are empty if there is none.
         """
-        writes = (self._rates, _MB / 10, "{} writes {:.1f} MB/s")
-        holds = (self._sizes, LOW_BYTES, "{} holds {:.0f} MB")
+        writes = (self._rates, _MB / 10, Message("{} writes {:.1f} MB/s", "{} 的写入速率为 {:.1f} MB/s"))
+        holds = (self._sizes, LOW_BYTES, Message("{} holds {:.0f} MB", "{} 占用 {:.0f} MB"))
         for values, minimum, text in (writes, holds):
             found = [(value, name) for (d, name), value in values.items() if d == device and value >= minimum]
             if found:

@@ -286,7 +286,7 @@ class AnswersCheck(ProbingCheck):
         calibrating = [kind for kind, own in others.items() if own.is_open]
         done = min((others[kind].right for kind in calibrating), default=0)
         states = {
-            "calibrated": calibrated,
+            Message("calibrated", "已校准"): calibrated,
             Message("calibrating ({} of {})", "校准中（{} / {}）", done, calibration.REQUIRED_RIGHT): calibrating,
             Message("unknown, because the model has not passed them", "未知（模型从未通过这些探测）"): [
                 kind for kind in others if kind not in calibrating

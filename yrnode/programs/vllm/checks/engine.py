@@ -71,7 +71,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
             result = unknown(Message("engine processes not known yet", "尚未确定引擎进程"))
         elif blocked:
             result = fail(
-                _describe_processes([Message("{} for {:.0f} s", "{} 已持续 {:.0f} 秒", p, s) for p, s in blocked])
+                _describe_processes([Message("{} for {:.0f} s", "{}已持续 {:.0f} 秒", p, s) for p, s in blocked])
             )
         else:
             result = self._add_failed_step(self._check_cpu(engines, is_busy, now), subject)

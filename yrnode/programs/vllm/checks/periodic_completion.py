@@ -59,7 +59,7 @@ class PeriodicCompletionCheck(PromptCheck):
         return super().save_result(result)
 
     def repeat_result(self, reason: str) -> CheckResult:
-        return replace(self._last, detail=Message("{}{}", "{}{}", self._last.detail, reason))
+        return replace(self._last, detail=self._last.detail + reason)
 
     async def send_test(self, activity: EngineActivity, prompt: Prompt) -> CheckResult:
         result = await probe_server(self.context.http, self.attach_owner(activity), prompt)

@@ -18,6 +18,7 @@ from pathlib import Path
 from yrnode.injected.middleware.stalls import LIMITS_FILE, REPORT_PREFIX, Obstacle, StalledRequest
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.json_text import parse_json
+from yrnode.model.message import Message
 from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivity
 from yrnode.programs.vllm.spec.rank_packages import read_rank_file, write_rank_file
 
@@ -33,6 +34,14 @@ MAX_REPORTS = 256
 MAX_REPORT_BYTES = 1 << 20
 NAMED_REQUESTS = 3
 StallLimits = Mapping[Obstacle, float]
+_OBSTACLES_ZH = {
+    Obstacle.FORGOTTEN: "不在调度器中",
+    Obstacle.SKIPPED: "已被接纳但未被计算",
+    Obstacle.LOST_TRANSFER: "在等待 prefill 已释放的 KV 块",
+    Obstacle.TRANSFER: "在等待来自 prefill 的 KV 传输",
+    Obstacle.LOAD: "在等待从外部缓存加载",
+    Obstacle.GRAMMAR: "在等待语法编译",
+}
 
 
 def compute_request_limits(stall_limit_s: float, connector_timeout_s: float, loading_s: float = 0.0) -> StallLimits:
@@ -141,7 +150,11 @@ class StallHistory:
             lasted_s = min(now - since, self._measure_unserved_s(engines, now))
             if lasted_s >= ATTEMPTS * self._limits[obstacle]:
                 facts["stuck_again_s"] = lasted_s
-                return replace(result, status=CheckStatus.FAIL, detail=f"several requests are {obstacle.value}")
+                return replace(
+                    result,
+                    status=CheckStatus.FAIL,
+                    detail=Message("several requests are {}", "多个请求{}", _name_obstacle(obstacle)),
+                )
         shown = [request for request in self._requests if request.stalled_s >= threshold_s]
         if result.status is CheckStatus.OK:
             shown = [request for request in shown if not request.obstacle.may_be_work]
@@ -153,10 +166,26 @@ class StallHistory:
         """Describe the first request, together with the others that have its obstacle."""
         first = requests[0]
         names = [request.request_id for request in requests if request.obstacle is first.obstacle]
-        subject = "1 request is" if len(names) == 1 else f"{len(names)} requests are"
-        outlook = f"the relay repeats a request once, after at most {self._limits[first.obstacle]:.0f} s"
+        subject = (
+            Message("1 request is", "1 个请求")
+            if len(names) == 1
+            else Message("{} requests are", "{} 个请求", len(names))
+        )
+        outlook = Message(
+            "the relay repeats a request once, after at most {:.0f} s",
+            "中继最多在 {:.0f} 秒后重试一次",
+            self._limits[first.obstacle],
+        )
         oldest = ", ".join(names[:NAMED_REQUESTS])
-        return f"{subject} {first.obstacle.value} ({first.stalled_s:.0f} s); {outlook}; oldest: {oldest}"
+        return Message(
+            "{} {} ({:.0f} s); {}; oldest: {}",
+            "{}{}（{:.0f} 秒）；{}；最早的：{}",
+            subject,
+            _name_obstacle(first.obstacle),
+            first.stalled_s,
+            outlook,
+            oldest,
+        )
 
     def _measure_unserved_s(self, engines: Sequence[EngineActivity], now: float) -> float:
         """Return for how long clients have not been served. A report names no engine, so the worst one counts.
@@ -172,3 +201,8 @@ class StallHistory:
             return now - max(engine.client_success_at, since)
 
         return max(map(measure, self._demand), default=0.0)
+
+
+def _name_obstacle(obstacle: Obstacle) -> str:
+    """Add the Chinese form here, because the code inside vLLM imports nothing of the daemon."""
+    return Message(obstacle.value, _OBSTACLES_ZH[obstacle])
