@@ -42,6 +42,7 @@ router: {kind: relay, node: a}
 
 def create_node(where: Path) -> StoppedRelay:
     node = StoppedRelay(where)
+    node.log.mkdir(parents=True)
     (where / "cluster.yaml").write_text(_CLUSTER)
     return node
 

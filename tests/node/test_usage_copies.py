@@ -31,7 +31,7 @@ def test_a_wiped_node_gets_its_usage_back():
     with cluster(file, 2, ready=True) as nodes:
         send(3)
         assert read_report("n1")["tokens"] == 3
-        nodes.wait("the copy", lambda: StoppedRelay(nodes.dir / "n0").sum_stored() == 3)
+        nodes.wait("the copy", lambda: StoppedRelay(nodes["n0"].home).sum_stored() == 3)
         nodes["n1"].kill_everything()
         shutil.rmtree(nodes.dir / "n1")
         report = read_report("n0")

@@ -35,7 +35,6 @@ class StoppedRelay:
         self.directories = SimpleNamespace(state_dir=where, run_dir=where / "run", log_dir=where / "log")
         self.state_dir = where
         self.log = where / "log" / access_log.DIRECTORY
-        self.log.mkdir(parents=True, exist_ok=True)
 
     def serve(self, *requests, gaps=()):
         self.write_ledger(*requests, gaps=gaps)
@@ -50,6 +49,7 @@ class StoppedRelay:
         return files.checkpoint
 
     def write_log(self, *requests, max_bytes=1 << 30):
+        self.log.mkdir(parents=True, exist_ok=True)
         for request in requests:
             access_log.append_lines(self.log, max_bytes, msgspec.json.encode(request) + b"\n")
 

@@ -7,12 +7,14 @@ import signal
 
 import pytest
 
+from tests.support.access_log import read_access_log
 from tests.support.pages import ROOT
 from tests.support.relay import open_client, read_stream
 from tests.support.releases import LAST_RELEASE, build_release
 from tests.support.revisions import read_command_line, run_command
 from tests.support.routed_node import VLLM_ROUTER, two_replicas
 from tests.support.steady_client import SteadyClient
+from tests.support.usage import StoppedRelay
 from tests.upgrade.upgraded_node import start_old_cluster
 from yrnode.fake_vllm.completions import CRASH_MARK
 
@@ -45,6 +47,13 @@ async def assert_streams_continue_and_a_poison_request_is_refused(node, entrance
     assert node.pids()[entrance] == pids[entrance]
 
 
+def assert_each_request_counts_once(node):
+    logged = sum(entry["completion_tokens"] or 0 for entry in read_access_log(node.dir / "n0/log/requests"))
+    report = json.loads(node.cli("requests", "--usage", "--since", "1d", "-o", "json").stdout)
+    assert sum(key["completion_tokens"] for key in report["keys"]) == logged >= 2 * REQUEST["max_tokens"]
+    node.wait("the stored usage", lambda: StoppedRelay(node.home).sum_stored() == logged)
+
+
 @pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set")
 async def test_the_old_relay_under_the_new_daemon():
     """An old rank begins the stream, and a new one continues it."""
@@ -57,6 +66,7 @@ async def test_the_old_relay_under_the_new_daemon():
             node.wait_ready()
         client.assert_nothing_lost()
         await assert_streams_continue_and_a_poison_request_is_refused(node, "relay")
+        assert_each_request_counts_once(node)
 
 
 async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
@@ -81,3 +91,4 @@ async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
         node.upgrade()
         node.wait("reports", lambda: node.component("router")["checks"]["relay"]["run_count"] > 10)
         assert (node.pids()["router"], node.find_events("process-replaced")) == (pid, [])
+        assert_each_request_counts_once(node)
