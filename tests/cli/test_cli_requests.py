@@ -21,9 +21,8 @@ from yrnode.features.requests.request_parser import convert_request, parse_reque
 from yrnode.model.request_summary import LoggedRequest
 from yrnode.process import access_log_reader
 from yrnode.process.access_log_reader import MAX_LINE_BYTES, parse_line
-from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines
+from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines, encode_record
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
-from yrnode.relay.request_log import _encode_line
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
@@ -104,7 +103,7 @@ def test_only_the_lines_of_the_period_are_parsed_in_whatever_order_they_are(tmp_
     arrivals = [5000.5, 1000.0, 999.999, 9000.0, 10.0, 2000.0, 2000.001, 1500.25, 20.0]
     records = [RequestRecord(f"r{at}", at, "10.0.0.1") for at in arrivals]
     records.append(RequestRecord('","time":1.0,', 1200.0, "10.0.0.1"))
-    append_lines(tmp_path, 10**6, b"".join(map(_encode_line, records)))
+    append_lines(tmp_path, 10**6, b"".join(encode_record(record) + b"\n" for record in records))
     parsed = []
     monkeypatch.setattr(log_search, "parse_request", lambda line: parsed.append(line) or parse_request(line))
     summary = search_log(tmp_path, "n0", RequestQuery(10, since=1000.0, until=2000.0))
@@ -137,7 +136,7 @@ def test_a_file_that_was_last_written_after_the_clock_jumped_back_is_searched(tm
 
 
 def encode_lines(times):
-    return [_encode_line(RequestRecord(f"r{at:g}", float(at), "10.0.0.1", model="m" * 400)) for at in times]
+    return [encode_record(RequestRecord(f"r{at:g}", float(at), "10.0.0.1", model="m" * 400)) + b"\n" for at in times]
 
 
 @pytest.mark.parametrize("query", [{}, {"client": "10.0.0.1"}, {"since": 15.0}])

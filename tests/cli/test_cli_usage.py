@@ -211,6 +211,16 @@ async def test_a_damaged_database_is_named_and_the_copies_answer(relays):
     assert report["copied_nodes"] == {"n0": NOON + 90}
 
 
+async def test_a_node_that_cannot_read_its_copies_gets_them_from_their_source(relays):
+    relays.n1.serve(create_request(NOON))
+    relays.store(relays.n1, relays.n0, relays.n1)
+    shutil.rmtree(relays.n1.state_dir / "ledgers")
+    with open_database(relays.n1.state_dir) as source, open_database(relays.n0.state_dir) as copy:
+        copy.save_sender(Sender("n1", source.read_id(), source.read_position(), NOON + 90, is_recording=True))
+        copy._connection.execute("UPDATE entries SET version = -1")
+    assert sum_tokens(await relays.report(MARCH, code=1)) == 1
+
+
 async def test_an_export_restores_the_report_however_often_it_is_merged(relays):
     def merge(text):
         argv = [sys.executable, "-m", "yrnode.cli.main", "requests", "--merge", "-ojson", *map(str, relays.on_n0)]

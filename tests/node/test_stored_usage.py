@@ -15,11 +15,15 @@ from tests.support.tmpfs import tmpfs
 from tests.support.usage import HOUR, MARCH, StoppedRelay, create_request
 from yrnode.config.load import load_cluster
 from yrnode.features.requests import feature, usage_copies
+from yrnode.features.requests.node_usage import convert_ledgers
 from yrnode.features.requests.usage_copies import list_keepers
 from yrnode.features.requests.usage_database import FILE, list_damaged_files
+from yrnode.features.requests.usage_entries import Sums, select_latest
 from yrnode.model.formats import FORMAT
 from yrnode.node import background
 from yrnode.relay.protocol import access_log
+from yrnode.relay.protocol.journal import LedgerGap
+from yrnode.relay.protocol.ledger import HourUsage, Ledger
 from yrnode.store.etcd import Store
 from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
@@ -83,6 +87,27 @@ async def test_a_ledger_counts_once_if_the_daemon_dies_before_it_has_removed_it(
     monkeypatch.setattr(time, "time", lambda: MARCH + 10**9)
     assert (await node.step(), ledger.exists()) == (3, False)
     assert (node.state_dir / FILE).stat().st_mode & 0o777 == 0o600
+
+
+async def test_an_impossible_time_or_row_costs_no_other_usage(node):
+    node.write_log(*(create_request(at, in_ledger=False) for at in (MARCH * 10**6, MARCH)))
+    node.write_ledger(create_request(-1, tokens=2), gaps=[LedgerGap(0, 1e300, "disk", 1 << 63)])
+    malformed = node.write_ledger(create_request(MARCH, tokens=4))
+    malformed.write_bytes(malformed.read_bytes().replace(b"[1,", b"[1,1,"))
+    assert await node.step() == 4
+    node.restart()
+    assert (await node.step(), list_damaged_files(node.state_dir), list_failures()) == (4, {}, [])
+
+
+def test_an_older_checkpoint_adds_its_losses_to_the_stored_tokens():
+    def convert(requests, lost, cause):
+        rows = [HourUsage(MARCH, "team-a", "m", [requests, 0, 0, 10 * requests, 0, 0, 0], lost)]
+        return convert_ledgers([Ledger("one", rows, [LedgerGap(MARCH, MARCH + 1, cause, 1)], [], False)], "a")
+
+    entries = select_latest([*convert(5, 0, "disk"), *convert(4, 3, "reboot")])
+    [counts] = Sums(*(entry.rows for entry in entries if not entry.gap)).unpack().values()
+    assert (counts.completion, counts.lost) == (50, 3)
+    assert [entry.gap for entry in entries if entry.gap] == ["disk", "reboot"]
 
 
 async def test_a_full_disk_keeps_the_ledgers_until_there_is_room(tmp_path):

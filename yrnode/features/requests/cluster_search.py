@@ -58,11 +58,21 @@ class NodeResult:
 
 def search_cluster(running: RunningConfig, query: RequestQuery, *, cancel: bool = False) -> dict[str, NodeResult]:
     """Return the result of each node with a relay. For the usage, add this node and the other keepers."""
+    senders = _list_own_senders(running.location) if query.usage and not query.client else {}
+    results = _search_nodes(running, query, senders, cancel=cancel)
+    if senders and not _has_own_usage(results[running.location.node]):
+        # The other nodes have left out the entries of which this one has copies.
+        return _search_nodes(running, query, {}, cancel=cancel)
+    return results
+
+
+def _search_nodes(
+    running: RunningConfig, query: RequestQuery, senders: Mapping[str, Sender], *, cancel: bool
+) -> dict[str, NodeResult]:
     cluster, own = running.cluster, running.location.node
     relays = list_relay_nodes(cluster)
     queries = dict.fromkeys(relays, query)
     if query.usage and not query.client:
-        senders = _list_own_senders(running.location)
         for node in dict.fromkeys([*relays, own, *list_keepers(cluster)]):
             usage = replace(query.usage, is_alone=query.usage.is_alone or node not in relays)
             if node in senders:

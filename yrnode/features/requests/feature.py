@@ -31,7 +31,8 @@ from yrnode.util.scheduling import DAEMON_OFFSET_S, wait_turn
 from yrnode.util.timing import run_with_timeout
 
 PERIOD_S = 10.0
-CATCH_UP_PERIOD_S = 0.5
+CATCH_UP_PERIOD_S = 5.0
+"""etcd keeps each batch in its history for an hour. At this pace, a sender adds at most 250 MB for a new keeper."""
 CHECK_PERIOD_S = DAY_S
 CLOSE_TIMEOUT_S = 2.0
 

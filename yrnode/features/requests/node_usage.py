@@ -29,6 +29,7 @@ from yrnode.features.requests.usage_entries import (
     HOUR_S,
     DamagedEntry,
     Labels,
+    UsageCounts,
     UsageEntry,
     create_entry,
     create_gap,
@@ -73,14 +74,22 @@ def list_models(cluster: Cluster) -> list[str]:
 
 
 def convert_ledgers(ledgers: Iterable[Ledger], node: str) -> Iterator[UsageEntry]:
-    """Yield the entries of the ledgers' hours and gaps."""
+    """Yield the entries of the ledgers' hours and gaps.
+
+    After a reboot, a ledger continues from its checkpoint, which may be older than its stored entries. So the lost
+    requests and the gap that it then adds must not share an ID with those.
+    """
     for ledger in ledgers:
-        hours: dict[int, dict[Labels, Sequence[int]]] = defaultdict(dict)
+        sources: dict[tuple[str, int], dict[Labels, Sequence[int]]] = defaultdict(dict)
         for row in ledger.rows:
-            hours[row.hour][row.key, row.model] = *row.counts, row.lost
-        yield from (create_entry(ledger.name, node, hour, rows) for hour, rows in hours.items())
+            if any(row.counts):
+                sources[ledger.name, row.hour][row.key, row.model] = row.counts
+            if row.lost:
+                sources[f"{ledger.name}/lost", row.hour][row.key, row.model] = UsageCounts(lost=row.lost)
+        yield from (create_entry(source, node, hour, rows) for (source, hour), rows in sources.items())
         for number, gap in enumerate(ledger.gaps):
-            yield create_gap(f"{ledger.name}/gap/{number}", node, gap.since, gap.until, gap.cause, gap.requests)
+            name = f"{ledger.name}/{gap.cause}/{number}"
+            yield create_gap(name, node, gap.since, gap.until, gap.cause, gap.requests)
 
 
 def read_node_usage(location: DaemonLocation, cluster: Cluster, query: RequestQuery) -> NodeUsage:

@@ -38,7 +38,8 @@ _MAX_COUNT = 2**48
 _MAX_ROWS_BYTES = 16 * 1024**2
 _ROWS = msgspec.msgpack.Decoder(list[tuple[str, str, bytes]])
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-_Time = Annotated[float, msgspec.Meta(ge=0, le=2**40)]
+_MAX_TIME = 2**40
+_Time = Annotated[float, msgspec.Meta(ge=0, le=_MAX_TIME)]
 
 
 class UsageCounts(NamedTuple):
@@ -78,26 +79,37 @@ class DamagedEntry(ValueError):
 def create_entry(source: str, node: str, hour: int, rows: Mapping[Labels, Sequence[int]]) -> UsageEntry:
     """Create the entry of a source for the hour that begins at this Unix time."""
     counts = [UsageCounts(*row) for row in rows.values()]
-    version = sum(each.requests + each.lost for each in counts)
-    return UsageEntry(f"{source}/{hour}", node, hour, hour + HOUR_S, version, encode_rows(rows))
+    version = _limit_count(sum(each.requests + each.lost for each in counts))
+    since = floor_hour(hour)
+    return UsageEntry(f"{source}/{hour}", node, since, since + HOUR_S, version, encode_rows(rows))
 
 
 def create_gap(name: str, node: str, since: float, until: float, cause: str, requests: int = 0) -> UsageEntry:
     """Create the entry of a gap, which may later widen or get more requests."""
-    since, until = sorted((max(0.0, since), max(0.0, until)))
+    since, until = sorted((_limit_time(since), _limit_time(until)))
+    requests = _limit_count(requests)
     version = requests + round((until - since) * 1000)
     return UsageEntry(name, node, since, until, version, gap=cause, requests=requests)
 
 
 def floor_hour(moment: float) -> int:
-    return int(moment // HOUR_S) * HOUR_S
+    return int(_limit_time(moment) // HOUR_S) * HOUR_S
+
+
+def _limit_time(moment: float) -> float:
+    """Return a time that an entry may have. One that it may not have would count as damage of the whole database."""
+    return min(max(0.0, moment), _MAX_TIME - HOUR_S)
+
+
+def _limit_count(count: int) -> int:
+    return min(max(count, 0), _MAX_COUNT)
 
 
 def encode_rows(rows: Mapping[Labels, Sequence[int]]) -> bytes:
     """Encode the rows, each with its counts as one long integer. A report then needs one addition for a row."""
     packed = []
     for (key, model), counts in sorted(rows.items()):
-        fields = (min(max(count, 0), _MAX_COUNT).to_bytes(_COUNT_BITS // 8, "little") for count in counts)
+        fields = (_limit_count(count).to_bytes(_COUNT_BITS // 8, "little") for count in counts)
         packed.append((key, model, b"".join(fields).rstrip(b"\0")))
     return zlib.compress(msgspec.msgpack.encode(packed))
 

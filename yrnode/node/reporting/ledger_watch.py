@@ -78,10 +78,17 @@ class LedgerWatch:
             return
         relay = self.state.find_relay()
         log = build_log_settings(self.get_cluster(), relay.spec if relay else None)
+        errors = []
         with contextlib.suppress(OSError), FAILURES.attempt("end the ledger of a relay's process", OSError):
             for found in await asyncio.to_thread(self._find_ledgers):
-                if found.name in self._abandoned and not found.has_ended:
-                    await self._end_ledger(found, log, relay.spec.account if relay else None)
+                try:
+                    if found.name in self._abandoned and not found.has_ended:
+                        await self._end_ledger(found, log, relay.spec.account if relay else None)
+                except OSError as e:
+                    # A full `state_dir` must not keep the lines of the other ledgers from the access log.
+                    errors.append(e)
+            if errors:
+                raise errors[0]
 
     async def _end_ledger(self, found: ledger.FoundLedger, log: AccessLogSettings, account: Account | None) -> None:
         ended_at = self._estimate_end(found)
@@ -119,14 +126,13 @@ class LedgerWatch:
 
     def _record_gaps(self, name: str, instance: str, gaps: list[LedgerGap]) -> None:
         losses = self.state.relay_losses
-        for position, gap in enumerate(gaps):
-            key = f"{name}/{position}"
+        by_key = {f"{name}/{gap.cause}/{position}": gap for position, gap in enumerate(gaps)}
+        for key, gap in by_key.items():
             if gap.cause in TOKEN_GAPS and key not in losses.gaps:
                 losses = replace(losses, unassigned=losses.unassigned + gap.requests)
                 if gap.cause == "crash":
                     self._report_crash(instance, gap)
-            losses = replace(losses, gaps={**losses.gaps, key: _convert(gap)})
-        self._set_losses(losses)
+        self._set_losses(replace(losses, gaps=losses.gaps | {key: _convert(gap) for key, gap in by_key.items()}))
 
     def _report_crash(self, instance: str, gap: LedgerGap) -> None:
         crash = RelayCrash(instance, time.monotonic(), gap.until, gap.requests)

@@ -14,7 +14,7 @@ import mmap
 import os
 import sys
 from pathlib import Path
-from typing import BinaryIO, Literal, NamedTuple
+from typing import Annotated, BinaryIO, Literal, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
@@ -95,7 +95,9 @@ LedgerChange = OpenedRequest | EndedRequest | SettledLines
 NO_LINE = Raw(b"null")
 _CHANGES = msgspec.json.Decoder(LedgerChange)
 _MAX_PAUSE_S = 60.0
-"""Unlogged requests that are further apart get separate gaps."""
+"""Unlogged requests that are further apart get separate gaps, up to `_MAX_GAPS`."""
+_MAX_GAPS = 100
+_Counts = Annotated[list[int], msgspec.Meta(min_length=len(NO_COUNTS) + 1, max_length=len(NO_COUNTS) + 1)]
 
 
 class LedgerState(Struct):
@@ -103,7 +105,7 @@ class LedgerState(Struct):
     """The instance of the relay."""
     saved_at: float
     """The last time at which the process is known to have run."""
-    sums: dict[int, dict[str, dict[str, list[int]]]] = {}
+    sums: dict[int, dict[str, dict[str, _Counts]]] = {}
     """By hour, key and model: the sums of the `counts` of `EndedRequest`."""
     open: dict[int, OpenedRequest] = {}
     lines: list[UnwrittenLine] = []
@@ -137,7 +139,8 @@ class LedgerState(Struct):
     def add_gap(self, gap: LedgerGap) -> None:
         """Add a gap, or widen the last one. A log that is off has a single gap, however rare the requests are."""
         last = self.gaps[-1] if self.gaps else None
-        if last and last.cause == gap.cause and (gap.cause == "off" or gap.since - last.until < _MAX_PAUSE_S):
+        is_endless = gap.cause == "off" or len(self.gaps) >= _MAX_GAPS
+        if last and last.cause == gap.cause and (is_endless or gap.since - last.until < _MAX_PAUSE_S):
             since, until = min(last.since, gap.since), max(last.until, gap.until)
             self.gaps[-1] = LedgerGap(since, until, gap.cause, last.requests + gap.requests)
         else:

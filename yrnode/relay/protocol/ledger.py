@@ -46,7 +46,7 @@ HOUR_S = 3600
 MAX_SILENCE_S = 2.0
 """A process that runs renews `LedgerState.saved_at` within this time."""
 _LATE_S = 1.0
-_MAX_CHECKPOINT_BYTES = 256 << 20
+_MAX_CHECKPOINT_BYTES = 32 << 20
 
 
 class HourUsage(NamedTuple):
