@@ -142,6 +142,22 @@ def test_a_stopped_node_keeps_its_revocation():
     assert [path.name[:8] for path, _ in list_files("old").items() - before.items()] == ["restore-"]
 
 
+def test_an_older_disk_gets_the_revocations_at_once_and_its_backup_names_the_pending_restore():
+    create_backup()
+    KeyFiles(Path("old/state")).write(NamedKeys({"b": NamedKey("gone"), "c": NamedKey("own")}))
+    run("restore", ARCHIVE, "--yes")
+    assert KeyFiles(Path("old/state")).load().valid.keys() == {"c"}
+    assert "whose restore is not complete" in run("backup", "later.tar.gz", code=1)["lacks"][0]
+
+
+def test_it_names_the_files_of_a_script_that_it_leaves_out():
+    Path("old/tokens").mkdir()
+    Path("old/tokens/hub").write_text("hf-own")
+    with Path("old/cluster.key.sh").open("a") as script:
+        script.write(f"export HF_TOKEN=$(cat {Path('old/tokens/hub').absolute()})\n")
+    assert [lack.partition(":")[0] for lack in run("backup", ARCHIVE)["lacks"]] == ["tokens/hub"]
+
+
 @pytest.mark.parametrize(
     ("removed", "lack"),
     [("ca/ca.key", "the CA"), ("cluster.key.sh", "cluster.key.sh, which"), ("secret", "the API key of serve")],

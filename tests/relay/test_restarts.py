@@ -169,6 +169,7 @@ async def test_a_rollout_keeps_the_streams_and_a_failed_successor_changes_nothin
                 assert "the previous relay keeps serving" in done.stdout + done.stderr
             assert is_whole(await stream)
             assert node.pids() == pids
+            assert json.loads((await run_cli(node, "requests", "-o", "json")).stdout)["gaps"] == []
             assert is_whole(await read_stream(http, node.url, REQUEST), REQUEST)
             assert (await run_cli(node, "rollout", "router", SHORT_TRAFFIC_CHECK, "--yes")).returncode == 0
             assert len(list_relay_processes(node, name)) == 1 + 2

@@ -32,7 +32,7 @@ _CACHED_ADDRESSES = 4096
 """An access log has the same few addresses in each line."""
 _CONTEXT_LENGTH = 64
 _CONTEXT_WORD = re.compile(
-    r"(?P<client>client|forwarded|real.ip|\bfrom\b|\bsrc\b|peer|remote.addr)"
+    r"(?P<client>client|客户端|forwarded|real.ip|\bfrom\b|\bsrc\b|peer|remote.addr)"
     r"|(?P<npu>device.?ip|npu.?ip|hccl|hccp|adxl|hixl)"
     r"|(?P<version>version|release|cann\b|toolkit|nnal|driver|firmware|torch|==)",
     re.IGNORECASE,

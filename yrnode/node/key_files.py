@@ -119,8 +119,11 @@ def _read_version(path: Path) -> object:
 def _read_copy(path: Path) -> dict[str, NamedKey] | None:
     # A limit of the size would be one of the revocations.
     data = json_file.read_json(path, is_limited=False)
-    if data is None:
-        return None
+    return None if data is None else parse_keys(data)
+
+
+def parse_keys(data: object) -> dict[str, NamedKey]:
+    """Return the keys of a copy's JSON. Raises InvalidValueError."""
     saved = codec.load_record(SavedNamedKeys, data)
     return {**saved.by_hash, **dict.fromkeys(saved.revoked, _OLD_REVOCATION)}
 

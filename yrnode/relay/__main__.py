@@ -5,6 +5,7 @@ JSON. If the daemon has started it, stdin may be the listening socket of an earl
 """
 
 import asyncio
+import contextlib
 import errno
 import gc
 import json
@@ -45,6 +46,7 @@ CRASH_PERIOD_S = 10.0
 HUNG_S = 30.0
 """How long a process of a stopping relay may stand still. After a takeover, no check of the daemon would end it."""
 POLL_PERIOD_S = 1.0
+TIDY_PERIOD_S = 30.0
 
 
 class _PlacesOnly(logging.Handler):
@@ -78,7 +80,12 @@ class _FirstProcess:
         for number in range(shared.settings.processes):
             self._fork(number)
         signal.signal(signal.SIGTERM, self._stop)
+        tidy_at = time.monotonic() + TIDY_PERIOD_S
         while self._running:
+            if time.monotonic() >= tidy_at:
+                tidy_at = time.monotonic() + TIDY_PERIOD_S
+                with contextlib.suppress(OSError):
+                    _remove_killed_instances(shared.settings)
             numbers = {process.sentinel: number for number, process in self._running.items()}
             ready = wait([*numbers, shared.progress_socket], POLL_PERIOD_S)
             if self._is_stopping and not ready:
@@ -143,10 +150,11 @@ def _work(shared: SharedParts, number: int) -> None:
     asyncio.run(serve(shared, number))
 
 
-def _remove_killed_instances(run_dir: Path) -> None:
-    """Remove the directories of the instances that could not do so themselves."""
+def _remove_killed_instances(settings: RelaySettings) -> None:
+    """Remove the directories of the instances that could not do so themselves, such as a killed successor."""
+    run_dir = Path(settings.run_dir)
     for instance, sockets in list_instance_sockets(run_dir).items():
-        if instance and not any(map(_is_listening, sockets)):
+        if instance not in ("", settings.instance) and not any(map(_is_listening, sockets)):
             shutil.rmtree(run_dir / instance, ignore_errors=True)
 
 
@@ -162,7 +170,7 @@ def main(settings: RelaySettings) -> int:
     # A core dump would have prompts.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    _remove_killed_instances(Path(settings.run_dir))
+    _remove_killed_instances(settings)
     shared = SharedParts(settings)
     share_tls_buffer()
     keep_spare_memory()

@@ -18,10 +18,11 @@ from yrnode.cli.forwarding import explain_failure
 from yrnode.cli.table import format_bytes, print_result
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.load import ClusterFile, read_file_to_run, read_text
+from yrnode.config.paths import PENDING_RESTORES
 from yrnode.deploy.remote.file_arguments import choose_archive_place
 from yrnode.deploy.remote.node_search import choose_node
 from yrnode.features.backup.archive import Backup, BackupManifest, is_plain_path, write_backup
-from yrnode.features.backup.local_files import parse_revision, read_files
+from yrnode.features.backup.local_files import describe_skipped_files, parse_revision, read_files
 from yrnode.features.backup.remote_node import fetch_backup, list_ssh_nodes
 from yrnode.features.backup.summary import describe_content, format_content
 from yrnode.features.backup.usage import export_usage
@@ -94,8 +95,12 @@ def _read_from_node(location: DaemonLocation) -> Backup:
     created_at = time.time()
     records, gaps = _read_records(location)
     base = Path(location.file).absolute().parent
-    files = read_files(parse_revision(records.current, base), base)
+    cluster = parse_revision(records.current, base)
+    files = read_files(cluster, base)
     outside = list(_describe_outside_keys(records.current, files, location.state_dir))
+    outside += describe_skipped_files(cluster, base, files)
+    pending = location.state_dir.glob(PENDING_RESTORES)
+    gaps += (f"the content of {path}, whose restore is not complete" for path in pending)
     with contextlib.suppress(UsageError):
         # The file on a deployed host stays as it is after `apply`.
         if all(read_text(location.file) != each.text for each in records.revisions):

@@ -34,7 +34,7 @@ class BackupFeature(DaemonFeature):
     def __init__(self, context: FeatureContext) -> None:
         self._context = context
         self._has_joined = asyncio.Event()
-        self._task = background.start_task("complete a restore", self._restore_all, may_end=True)
+        self._task = background.start_task("complete a restore", self._restore_all)
 
     def observe(self, overview: Overview, snapshot: Snapshot) -> None:
         if not (self._has_joined.is_set() or snapshot.revisions.is_provisional or find_change_blocker(snapshot)):
@@ -43,8 +43,11 @@ class BackupFeature(DaemonFeature):
     async def _restore_all(self) -> None:
         await self._has_joined.wait()
         backoff = Backoff(MIN_RETRY_S, MAX_RETRY_S)
-        while archives := await asyncio.to_thread(self._list_archives):
-            if not await asyncio.to_thread(self._restore, archives[0]):
+        while True:
+            if not (archives := await asyncio.to_thread(self._list_archives)):
+                # A restore over ssh leaves an archive also if this daemon has only responded late.
+                await asyncio.sleep(MAX_RETRY_S)
+            elif not await asyncio.to_thread(self._restore, archives[0]):
                 await asyncio.sleep(backoff.next_s())
 
     def _list_archives(self) -> list[Path]:

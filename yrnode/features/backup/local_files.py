@@ -15,6 +15,7 @@ from yrnode.deploy.hosts.files import PUBLIC, SECRET, File, list_named_files
 from yrnode.features.backup.archive import Backup, is_plain_path
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision, name_revision
+from yrnode.model.text import shorten_names
 from yrnode.process.paths import make_passable
 from yrnode.programs.etcd.certificate_authority import CA_KEY, IGNORED_FILES
 from yrnode.programs.key_sources import list_source_files
@@ -54,6 +55,15 @@ def read_files(cluster: Cluster, base: Path) -> dict[str, bytes]:
     except OSError as e:
         raise CommandFailed(f"backup: {e.filename}: {e.strerror}; run this as a user that can read it") from None
     return files
+
+
+def describe_skipped_files(cluster: Cluster, base: Path, files: Mapping[str, bytes]) -> list[str]:
+    """Describe the scripts below `base`, and the files there that they mention, which `read_files` has left out."""
+    paths = {Path(os.path.normpath(path)) for path in (*cluster.env_scripts, *list_source_files(cluster))}
+    paths -= {Path(os.path.normpath(path)) for path, _ in list_named_files(cluster)}
+    below = sorted(str(path.relative_to(base)) for path in paths if base in path.parents and os.path.isfile(path))
+    skipped = [name for name in below if name not in files]
+    return [f"{shorten_names(skipped)}: hidden, large or in a subdirectory, but used by env_from"] if skipped else []
 
 
 def list_lacks(backup: Backup) -> list[str]:

@@ -16,8 +16,9 @@ from yrnode.features.backup.local_files import parse_revision
 from yrnode.features.backup.remote_node import encode_node_part
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.json_text import parse_object
+from yrnode.model.named_key import NamedKeys
 from yrnode.model.revision import Revision, get_number
-from yrnode.node.key_files import NAMED_KEYS_FILE, encode_keys
+from yrnode.node.key_files import NAMED_KEYS_FILE, encode_keys, parse_keys
 from yrnode.node.revisions.files import STATE_FILE, TEXTS_DIR
 from yrnode.process.paths import make_passable
 from yrnode.store import codec
@@ -98,7 +99,7 @@ def leave_backup(state: StateDirectory, backup: Backup, *, is_all_lost: bool) ->
     # The archive is first: it shows `deploy` that the other files are yrnode's.
     state.write(PENDING_RESTORES.replace("*", str(int(backup.manifest.created_at))), encode_node_part(backup))
     if not is_empty(state):
-        return []
+        return _add_revocations(state, backup.keys)
     if is_all_lost:
         number = max(revision.number for revision in backup.records.revisions) + 1
         state.write(FIRST_REVISION_FILE, f"{number}\n".encode())
@@ -110,4 +111,18 @@ def leave_backup(state: StateDirectory, backup: Backup, *, is_all_lost: bool) ->
         state.write(GENERATED_KEY_FILE, key + b"\n")
     elif key and key != present:
         return [f"its {GENERATED_KEY_FILE} differs, and is kept; for the backup's, remove it and restore again"]
+    return []
+
+
+def _add_revocations(state: StateDirectory, keys: NamedKeys) -> list[str]:
+    """Revoke the backup's revoked keys in the node's file, since its relay starts before the archive is merged."""
+    if (content := state.read(NAMED_KEYS_FILE)) is None:
+        return []
+    try:
+        present = NamedKeys(parse_keys(parse_object(content)))
+    except codec.InvalidValueError:
+        return [f"its {NAMED_KEYS_FILE} is damaged, so the backup's revocations apply only after the merge"]
+    merged = present.merge({key_hash: key for key_hash, key in keys.by_hash.items() if key.is_revoked})
+    if merged is not present:
+        state.write(NAMED_KEYS_FILE, encode_keys(merged))
     return []
