@@ -20,6 +20,7 @@ from yrnode.cli.running_config import read_file_as_applied
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupState
+from yrnode.model.identity import Requester
 from yrnode.model.incident import NodeTime
 from yrnode.model.revision import THIRD_READING, CurrentRevision, Revision, find_reading, get_number, list_hashes
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
@@ -437,7 +438,7 @@ async def test_a_spare_has_the_stored_seed(tmp_path: Path) -> None:
 
 def test_the_recovery_of_etcd_keeps_the_seeds(tmp_path: Path) -> None:
     recovery: Any = SimpleNamespace(_library=open_seeded_library(tmp_path, "b"))
-    requester: Any = SimpleNamespace(user="root")
+    requester = Requester("root", "root")
     assert EtcdRecovery._create_revision(recovery, "b", requester).hash_seeds == SEEDS
 
 

@@ -6,7 +6,6 @@ import json
 import os
 import sys
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -20,6 +19,7 @@ from yrnode.fake_vllm.options import list_api_keys, parse_options
 from yrnode.injected.middleware import key_gate
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected
+from yrnode.model.identity import Requester
 from yrnode.model.incident import NodeHealth
 from yrnode.model.revision import CurrentRevision, RevisionReport, join_ids
 from yrnode.node.key_files import NAMED_KEYS_FILE
@@ -105,7 +105,7 @@ class KeyedNode:
         self.monkeypatch.setattr(apply, "_store_revision", store_revision)
         request = apply.ApplyRequest(store(self.changes | (changes or {})).text, "file")
         try:
-            asyncio.run(apply.apply_revision(self.sync, request, SimpleNamespace(user="u")))
+            asyncio.run(apply.apply_revision(self.sync, request, Requester("u", "u")))
         except InterruptedError:
             self.node.current = applied[0]
             self.node.files.save_text(applied[0])

@@ -22,14 +22,14 @@ from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.group import GroupOperation
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.revision import ConfigChange, RevisionCheck, RevisionReport, RolloutState, join_ids
+from yrnode.model.revision import ConfigChange, CurrentRevision, RevisionCheck, RevisionReport, RolloutState, join_ids
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout_requests import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group, follow_revisions
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.published_health import may_wait_for_next_write
-from yrnode.policy.revisions.current import list_needed_revisions
+from yrnode.policy.revisions.current import choose_current, list_needed_revisions
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
 from yrnode.policy.revisions.rollout_order import list_busy_targets
@@ -510,3 +510,11 @@ def test_each_flag_of_fault_tolerance_makes_the_ranks_tolerant(args: dict[str, o
 def test_ranks_get_the_node_timeout_to_release_the_memory_of_a_dead_worker() -> None:
     worker = TwoRevisions({}, {"datasystem.node_timeout": "25s"}).state.components["worker"]
     assert worker.spec.required_memory.client_timeout_s == 25
+
+
+@pytest.mark.parametrize(("is_provisional", "chosen"), [(True, "2-00000002"), (False, "9-00000009")])
+def test_a_file_with_the_number_of_a_backup_replaces_no_revision(is_provisional: bool, chosen: str) -> None:
+    snapshot = TwoRevisions({"etcd.args.snapshot-count": 150}).create_snapshot()
+    revisions = replace(snapshot.revisions, current="9-00000009", is_provisional=is_provisional)
+    cluster = replace(snapshot.cluster, current_revision=CurrentRevision("2-00000002"))
+    assert choose_current(replace(snapshot, revisions=revisions, cluster=cluster)) == chosen

@@ -14,6 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import GroupRecord, GroupState
+from yrnode.model.identity import Requester
 from yrnode.model.revision import FIRST_READING, SECOND_READING, CurrentRevision, Revision, RolloutState
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
@@ -93,7 +94,7 @@ class StoredNode:
     def compare(self, changes=None, *, versions=None, sync=None, **options):
         text = "" if changes is None else write_text(changes)
         request = ApplyRequest(text, "file", dry_run=True, **options)
-        return asyncio.run(apply_revision(sync or self.open_sync(versions), request, SimpleNamespace(user="u")))
+        return asyncio.run(apply_revision(sync or self.open_sync(versions), request, Requester("u", "u")))
 
     def list_changed_keys(self, *arguments, **options):
         return [change["key"] for change in self.compare(*arguments, **options)["changes"]]
