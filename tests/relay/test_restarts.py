@@ -274,7 +274,7 @@ async def test_a_crashed_process_is_replaced_alone_even_without_the_daemon():
             status = json.loads(node.get("/status")[1])
             [gap] = json.loads(node.get("/traffic")[1])["gaps"]
             assert (status["service"]["state"], gap["cause"], gap["requests"]) == ("serving", "crash", len(lost))
-            assert f'yrnode_relay_gap_requests{{node="n0",cause="crash"}} {len(lost)}.0' in node.get("/metrics")[1]
+            assert f'yrnode_relay_gap_requests{{cause="crash",node="n0"}} {len(lost)}.0' in node.get("/metrics")[1]
             node.wait("the incident", lambda: f"(lost requests: {len(lost)})" in node.cli("incidents").stdout)
             node.wait("the records", lambda: node.cli("requests").stdout.count("relay_crashed") >= len(lost))
             assert node.pids()["router"] == first.pid
