@@ -34,14 +34,12 @@ from bench.proxies import (
     run_relay,
 )
 from tests.support.access_log import read_access_log
-from tests.support.releases import build_release
+from tests.support.releases import VERSION_0_7_0, build_release
 from tests.support.waiting import until
 from yrnode.injected.middleware import marks
 
-EARLIER_COMMIT = "e57ebd6b"
-"""Release 0.6.0, whose relay is the baseline."""
 ROUNDS = 7
-MAX_CPU_RATIO = 1.1
+MAX_CPU_RATIO = 1.05
 STREAMS = 100
 CHUNK_PERIOD_S = 0.04
 WINDOW_S = 1.0
@@ -105,8 +103,8 @@ Measure = Callable[[Sequence[MeasuredProxy]], Awaitable[list[float]]]
 def find_baseline(checkout: Path | None) -> Baseline:
     if checkout:
         return read_checkout(checkout)
-    programs = build_release(EARLIER_COMMIT)
-    return Baseline("0.6.0", programs / "python", programs.parent / "source")
+    programs = build_release(VERSION_0_7_0)
+    return Baseline("0.7.0", programs / "python", programs.parent / "source")
 
 
 async def answer_as_rank(request: web.Request, events: int = 1) -> web.StreamResponse:
@@ -207,7 +205,7 @@ async def compare_speed(baseline: Baseline, named_keys: int, rounds: int) -> boo
         async with (
             run_rank(rank) as url,
             run_relay(url, None, named_keys) as present,
-            run_relay(url, baseline, named_keys=0) as earlier,
+            run_relay(url, baseline, named_keys) as earlier,
         ):
             # The round 0 only warms both up.
             for number in range(rounds + 1):
@@ -262,8 +260,8 @@ def main() -> int:
     parser.add_argument("--only", choices=("speed", "memory"))
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--addresses", type=int, default=ADDRESSES)
-    parser.add_argument("--baseline", type=Path, help="a checkout with its .venv (default: release 0.6.0)")
-    keys = "how many named keys take turns; with 0, clients have the key of the cluster file, as at the baseline"
+    parser.add_argument("--baseline", type=Path, help="a checkout with its .venv (default: release 0.7.0)")
+    keys = "how many named keys take turns; with 0, clients have the key of the cluster file"
     parser.add_argument("--named-keys", type=int, default=NAMED_KEYS, help=keys)
     args = parser.parse_args()
     results = []

@@ -13,6 +13,7 @@ from yrnode.injected.middleware import marks
 from yrnode.injected.middleware.outline import ARRAY
 from yrnode.relay.conversation import hash_conversation, hash_opening, is_later_turn
 from yrnode.relay.protocol.paths import may_reach_engine
+from yrnode.relay.protocol.request_record import OPENING_LENGTH
 from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
@@ -118,7 +119,7 @@ def read_demand(
         names_blocks=isinstance(transfer, dict) and bool(transfer.get("remote_block_ids")),
         sequences=_count_sequences(fields, prompts),
         has_several_choices=fields.get("n") not in (None, 1, "1"),
-        opening=hash_opening(fields, salt),
+        opening=hash_opening(fields, salt) if len(body) > OPENING_LENGTH else 0,
     )
 
 

@@ -103,6 +103,8 @@ class EntryGuard:
 
         Any client can add a test's query string, so the request must also come directly from a node.
         """
+        if not request.rel_url.raw_query_string:
+            return False
         if request.query.get("probe") != "yrnode" or "X-Forwarded-For" in request.headers:
             return False
         remote = request.remote or ""

@@ -21,9 +21,18 @@ _HOP_BY_HOP = frozenset(
 
 def copy_headers(headers: Mapping[str, str], *without: str) -> list[tuple[str, str]]:
     """Copy all headers but the hop-by-hop ones. `without` has further names to omit, in lower case."""
-    named = ",".join(value for name, value in headers.items() if name.lower() == "connection")
-    dropped = _HOP_BY_HOP.union(without, map(str.strip, named.lower().split(",")))
-    return [(name, value) for name, value in headers.items() if name.lower() not in dropped]
+    kept = []
+    named = ""
+    for header in headers.items():
+        name = header[0].lower()
+        if name == "connection":
+            named += f",{header[1]}"
+        elif name not in _HOP_BY_HOP and name not in without:
+            kept.append(header)
+    if not named:
+        return kept
+    dropped = set(map(str.strip, named.lower().split(",")))
+    return [header for header in kept if header[0].lower() not in dropped]
 
 
 def build_request_headers(request: web.BaseRequest, *without: str) -> list[tuple[str, str]]:

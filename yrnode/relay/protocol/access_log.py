@@ -21,7 +21,7 @@ import msgspec
 from yrnode.relay.protocol.journal import SettledLines, UnwrittenLine, build_gap
 from yrnode.relay.protocol.line_writer import write_all
 from yrnode.relay.protocol.messages import AccessLogSettings
-from yrnode.relay.protocol.request_record import AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_record import RequestRecord
 
 DIRECTORY = "requests"
 """The name of the access log's directory below `log_dir`. It belongs to the relay's user."""
@@ -33,7 +33,6 @@ FIRST_LINE_FILE = ".first-line"
 MISSED_KEY = "missed"
 """The key with which a line of 0.7.0 reports earlier requests that are not in the log: a `MissedLines`."""
 BATCH_LINES = 256
-TIME_DIGITS = 6
 MAX_DELAY_S = 240.0
 """How long a line waits for a full disk. A search for a period relies on the rough order of the log."""
 _NAMES = (FILE, f"{FILE}.1", f"{FILE}.2", f"{FILE}.3")
@@ -51,15 +50,20 @@ class MissedLines(NamedTuple):
 
 def encode_record(record: RequestRecord) -> bytes:
     """Encode a line without its line break. This rounds the record's times, which harms none of its other readers."""
-    record.time = round(record.time, TIME_DIGITS)
-    record.wait_s = round(record.wait_s, TIME_DIGITS)
+    record.time = _round_time(record.time)
+    record.wait_s = _round_time(record.wait_s)
+    record.duration_s = _round_time(record.duration_s)
+    record.ttft_s = record.ttft_s and _round_time(record.ttft_s)
     for attempt in record.attempts:
-        attempt.began_s = round(attempt.began_s, TIME_DIGITS)
-    parts: list[RequestRecord | AttemptRecord] = [record, *record.attempts]
-    for part in parts:
-        part.duration_s = round(part.duration_s, TIME_DIGITS)
-        part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
+        attempt.began_s = _round_time(attempt.began_s)
+        attempt.duration_s = _round_time(attempt.duration_s)
+        attempt.ttft_s = attempt.ttft_s and _round_time(attempt.ttft_s)
     return msgspec.json.encode(record)
+
+
+def _round_time(seconds: float) -> float:
+    """Round to microseconds. With a number of digits, `round` would take several times as long."""
+    return round(seconds * 1e6) / 1e6
 
 
 def write_batch(settings: AccessLogSettings, lines: Sequence[UnwrittenLine]) -> tuple[SettledLines, str]:
