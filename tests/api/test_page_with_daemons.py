@@ -115,7 +115,7 @@ async def test_two_keys_with_open_streams_a_killed_relay_process_and_a_restarted
         await asyncio.gather(*(stream("chat", 30) for _ in range(4)))
         await tab.until(has_key_row("batch", "cells[0] === 6 && cells[2] > 0 && cells[3] === 0"))
         await tab.until(has_key_row("chat", "cells[0] === 1 && cells[3] === 4 && cells[5] === 120"))
-        assert len(json.loads(node.cli("requests", "--open", "-o", "json").stdout)["requests"]) == 7
+        assert len(json.loads(node.cli("requests", "--open", "-o", "json").stdout)["open"]) == 7
         await pictures(tab, "keys")
 
         for pid in list_serving_processes(node):
