@@ -242,3 +242,10 @@ def test_a_later_reading_is_not_taken_for_the_own_one(tmp_path):
     renderer = StoredNode(tmp_path, store({})).open_sync().library.renderer
     with pytest.raises(UsageError, match=r"it needs the parsing rules of yrnode 9\.0\.0"):
         renderer.parse_revision(store({}, reading="9.0.0"))
+
+
+async def test_concurrent_commands_each_get_the_revision_with_its_keys(tmp_path):
+    sync = StoredNode(tmp_path, store({})).open_sync()
+    watch = sync.validator.key_watch
+    results = await asyncio.gather(*(call() for call in 10 * (watch.compare_sources, watch.check_sources)))
+    assert [loaded.revision for loaded in results[::2]] == 10 * [sync.library.current.revision]

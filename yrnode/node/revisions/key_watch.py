@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from yrnode.node.problems import report_problems
 from yrnode.node.revisions.library import RevisionLibrary
@@ -26,6 +27,7 @@ PAUSE_FACTOR = 100
 A script may name a file that changes all the time, such as a log.
 """
 _POLL_S = 0.2
+T = TypeVar("T")
 
 
 class KeyWatch:
@@ -39,6 +41,7 @@ class KeyWatch:
         self._state = library.node_state
         self._events = events
         self._lane = Lane()
+        self._turn = asyncio.Lock()
         self._watched: LoadedRevision | None = None
         self._file_times: Mapping[Path, int] = {}
         self._differences: set[tuple[str, str]] = set()
@@ -49,7 +52,7 @@ class KeyWatch:
         if self._watched is not current:
             self._watched, self._file_times = current, current.file_times
             self._publish(current, current.source_keys)
-        times = await self._lane.run(read_file_times, self._file_times) if self._file_times else {}
+        times = await self._run_in_turn(read_file_times, self._file_times) if self._file_times else {}
         began = time.monotonic()
         has_changed_file = times != self._file_times and began >= self._paused_until
         if has_changed_file or not self._list_differences() <= self._differences:
@@ -75,13 +78,18 @@ class KeyWatch:
 
     async def _read_sources(self) -> LoadedRevision:
         current, renderer = self._library.current, self._library.renderer
-        present = await self._lane.run(renderer.load_revision, current.revision, current.cluster)
+        present = await self._run_in_turn(renderer.load_revision, current.revision, current.cluster)
         # After the scripts, because one may write to a file that it names.
-        self._file_times = await self._lane.run(lambda: read_file_times(list_source_files(current.cluster)))
+        self._file_times = await self._run_in_turn(lambda: read_file_times(list_source_files(current.cluster)))
         self._watched = current
-        self._publish(current, await self._lane.run(read_source_keys, renderer, present))
+        self._publish(current, await self._run_in_turn(read_source_keys, renderer, present))
         self._differences = self._list_differences()
         return current if present.error else present
+
+    async def _run_in_turn(self, function: Callable[..., T], *args: object) -> T:
+        """Call a function in the lane, which would give two waiting callers the same result."""
+        async with self._turn:
+            return await self._lane.run(function, *args)
 
     def _list_differences(self) -> set[tuple[str, str]]:
         """List each group whose keys differ between the nodes, with each of their digests."""
