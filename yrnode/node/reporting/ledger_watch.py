@@ -132,7 +132,8 @@ class LedgerWatch:
                 losses = replace(losses, unassigned=losses.unassigned + gap.requests)
                 if gap.cause == "crash":
                     self._report_crash(instance, gap)
-        self._set_losses(replace(losses, gaps=losses.gaps | {key: _convert(gap) for key, gap in by_key.items()}))
+        converted = {key: _convert(gap) for key, gap in by_key.items()}
+        self._set_losses(replace(losses, gaps={**losses.gaps, **converted}))
 
     def _report_crash(self, instance: str, gap: LedgerGap) -> None:
         crash = RelayCrash(instance, time.monotonic(), gap.until, gap.requests)
