@@ -22,8 +22,8 @@ from yrnode.model.traffic import (
     Flow,
     NodeTraffic,
     OpenCounts,
+    RecentUsage,
     Traffic,
-    UsageCounts,
     sum_by_key,
     sum_open_requests,
     sum_traffic,
@@ -275,9 +275,9 @@ def build_keys(reports: Reports) -> list[KeyTrafficJson]:
     running = [report.open_by_key for report in known if report.open_by_key is not None]
     logged = [r.clients.usage_by_key for r in known if r.clients and r.clients.usage_by_key is not None]
     open_by_key = sum_by_key(OpenCounts, running)
-    usage_by_key = sum_by_key(UsageCounts, logged)
+    usage_by_key = sum_by_key(RecentUsage, logged)
     counts = {
-        name: (open_by_key.get(name, OpenCounts()), usage_by_key.get(name, UsageCounts()))
+        name: (open_by_key.get(name, OpenCounts()), usage_by_key.get(name, RecentUsage()))
         for name in sorted({*open_by_key, *usage_by_key})
     }
     rows = sorted(counts.items(), key=lambda row: (-row[1][0].requests, -row[1][1].completion_tokens))

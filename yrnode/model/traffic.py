@@ -160,7 +160,7 @@ class OpenCounts(NamedTuple):
     completion_tokens: int = 0
 
 
-class UsageCounts(NamedTuple):
+class RecentUsage(NamedTuple):
     """The ended requests of one key that count as usage, and their known tokens."""
 
     requests: int = 0
@@ -168,7 +168,7 @@ class UsageCounts(NamedTuple):
     completion_tokens: int = 0
 
 
-Counts = TypeVar("Counts", OpenCounts, UsageCounts)
+Counts = TypeVar("Counts", OpenCounts, RecentUsage)
 
 
 def sum_by_key(kind: type[Counts], parts: Iterable[Mapping[str, Sequence[int]]]) -> dict[str, Counts]:
@@ -186,7 +186,7 @@ class ClientTraffic:
     """It ends with the oldest step that has a request."""
     unlogged_steps: tuple[int, ...] = ()
     """The positions of the steps for which the access log lacks requests."""
-    usage_by_key: Mapping[str, UsageCounts] | None = None
+    usage_by_key: Mapping[str, RecentUsage] | None = None
     """The requests that have arrived in the last hour, by the name of their key."""
 
 

@@ -17,7 +17,7 @@ from yrnode.model.traffic import (
     ClientTraffic,
     FailedRequest,
     Flow,
-    UsageCounts,
+    RecentUsage,
     sum_by_key,
 )
 from yrnode.relay.protocol.latencies import BUCKETS, count_token_gaps, find_bucket, is_timed
@@ -26,7 +26,7 @@ from yrnode.relay.protocol.token_usage import uses_tokens
 
 HISTORY_S = STEPS * STEP_S
 _NO_FLOW = Flow()
-_NO_USAGE = UsageCounts()
+_NO_USAGE = RecentUsage()
 _MIN_OUTPUT_S = 0.5
 
 
@@ -40,7 +40,7 @@ class LoggedTraffic:
 
     _seconds: dict[int, Flow] = field(default_factory=dict)
     _steps: dict[int, Flow] = field(default_factory=dict)
-    _usage: dict[int, dict[str, UsageCounts]] = field(default_factory=dict)
+    _usage: dict[int, dict[str, RecentUsage]] = field(default_factory=dict)
     """By step, and by the name of the key."""
     _unlogged_steps: set[int] = field(default_factory=set)
     _failure_counts: Counter[int] = field(default_factory=Counter)
@@ -66,7 +66,7 @@ class LoggedTraffic:
         numbers = dropwhile(lambda number: number not in self._steps, range(newest - STEPS + 1, newest + 1))
         history = [self._steps.get(number, _NO_FLOW) * (1 / STEP_S) for number in numbers]
         unlogged = sorted(newest - number for number in self._unlogged_steps if number <= newest)
-        usage = sum_by_key(UsageCounts, self._usage.values())
+        usage = sum_by_key(RecentUsage, self._usage.values())
         return ClientTraffic(recent * (1 / WINDOW_S), tuple(reversed(history)), tuple(unlogged), usage)
 
     def count_failures(self) -> int:
@@ -93,7 +93,7 @@ class LoggedTraffic:
             tokens = record.completion_tokens or 0
             by_key = self._usage.setdefault(int(record.time // STEP_S), {})
             known = by_key.get(record.key_name, _NO_USAGE)
-            by_key[record.key_name] = UsageCounts(
+            by_key[record.key_name] = RecentUsage(
                 known.requests + 1,
                 known.prompt_tokens + (record.prompt_tokens or 0),
                 known.completion_tokens + tokens,

@@ -273,7 +273,7 @@ def evaluate_checks(plan: RolloutPlan, facts: Facts, accepted: Mapping[str, str]
     """Return what the nodes have found in the current revision, and the checks that have not ended yet."""
     current = facts.revisions.current
     reports = collect_revision_reports(facts)
-    problems = [
+    problems: list[str] = [
         Message(
             "{} would read the cached blocks of {}, because the paths of their models have the same last part",
             "{} 会读到 {} 的缓存块，因为两者模型路径的最后一段相同",
@@ -364,7 +364,7 @@ def _evaluate_services(plan: RolloutPlan, facts: Facts) -> tuple[list[str], list
 
     A serving group stops only when the services that it needs for its next start are ready.
     """
-    problems = []
+    problems: list[str] = []
     awaited = list[str]()
     for name in plan.interrupted:
         takes_current = name in (plan.target, *plan.joined)
@@ -392,7 +392,7 @@ def _evaluate_backends(facts: Facts) -> tuple[list[str], list[str]]:
     if not old.nodes or not old.can_serve_with(serving) or new.can_serve_with(serving):
         return [], []
     missing = [name for name in new.groups if name not in serving]
-    problems = [
+    problems: list[str] = [
         Message(
             "{} does not serve; the router keeps its current groups", "{} 未提供服务；路由保留当前的组", status.name
         )
