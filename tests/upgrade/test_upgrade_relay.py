@@ -80,6 +80,10 @@ async def test_the_new_relay_under_the_old_daemon(tmp_path, monkeypatch):
         for part in ("relay", "injected"):
             shutil.rmtree(package / part)
             shutil.copytree(ROOT / "yrnode" / part, package / part)
+        for module in (ROOT / "yrnode/util").glob("*.py"):
+            # The commands of the last release still need their own.
+            if not (package / "util" / module.name).exists():
+                shutil.copy(module, package / "util")
         pid = node.pids()["router"]
         run_command(node, "restart", "router")
         node.wait("a new relay", lambda: node.pids()["router"] not in (pid, None))

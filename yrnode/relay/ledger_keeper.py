@@ -150,7 +150,8 @@ class LedgerKeeper:
                 return
             ledger.checkpoint_at = state.saved_at
         try:
-            write_checkpoint(ledger.files, encoded, is_last=is_last)
+            if self._settings.saves_ledgers:
+                write_checkpoint(ledger.files, encoded, is_last=is_last)
         except OSError:
             ledger.checkpoint_at = 0.0
             raise

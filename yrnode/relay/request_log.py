@@ -49,6 +49,7 @@ class RequestLog:
     def __init__(self, settings: RelaySettings) -> None:
         self._settings = AccessLogSettings(directory="", max_bytes=0)
         self._ledgers = LedgerKeeper(settings)
+        self._saves_ledgers = settings.saves_ledgers
         self._is_batch_due = threading.Event()
         self._output = LineWriter(sys.stdout.fileno())
         self._flood_lines = 0
@@ -91,6 +92,7 @@ class RequestLog:
             unlogged = "disk"
             self._refused_lines += 1
         else:
+            record.in_ledger = self._saves_ledgers
             line = Raw(encode_record(record))
         ended = EndedRequest(number, record.time, time.time(), record.key_name, model, counts, line)
         self._ledgers.end_request(ended, unlogged)

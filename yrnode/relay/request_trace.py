@@ -62,7 +62,6 @@ class RequestTrace:
             traceparent=read_traceparent(request.headers.get(TRACE_HEADER, "")),
             method=clean_name(request.method),
             api=clean_name(request.path),
-            in_ledger=True,
         )
         self.stage = WAITING
         self.is_test = False
