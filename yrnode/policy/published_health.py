@@ -326,15 +326,19 @@ def _is_service_down(facts: Facts) -> bool:
 
 def list_routed_groups(facts: Facts) -> tuple[str, ...] | None:
     """Return the groups to which this node's router passes requests: see `NodeHealth.routed_groups`."""
-    router = facts.components.get(ROUTER)
-    status = facts.router
-    if router is None:
+    if ROUTER not in facts.components:
         return None
-    if any(p.state is not ComponentState.READY or p.exit_cause for p in list_parts(facts)) or _is_service_down(facts):
+    if not has_router_started(facts):
         return ()
-    if _awaits_first_test(router, facts):
-        return ()
-    return None if status is None else _list_served_groups(status, facts)
+    return None if facts.router is None else _list_served_groups(facts.router, facts)
+
+
+def has_router_started(facts: Facts) -> bool:
+    """Whether this node has a router that would pass requests to its groups."""
+    router = facts.components.get(ROUTER)
+    if router is None or any(p.state is not ComponentState.READY or p.exit_cause for p in list_parts(facts)):
+        return False
+    return not (_is_service_down(facts) or _awaits_first_test(router, facts))
 
 
 def _awaits_first_test(router: ComponentView, facts: Facts) -> bool:

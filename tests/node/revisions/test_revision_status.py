@@ -106,6 +106,10 @@ def test_a_moved_member_of_etcd_is_no_pending_revision(edits, text):
     assert [(notice["text"], notice["commands"]) for notice in notices] == [(text, ["yrnode rollout cache"])]
 
 
+def test_a_router_that_awaits_its_first_test_is_named_instead_of_its_groups():
+    assert format_text(read_status(TwoRevisions({})))[0] == "cluster c: STARTING: router"
+
+
 def test_a_revision_that_changes_no_process_shows_only_the_numbers():
     status = read_status(two := TwoRevisions({"restarts.limit": 5}))
     assert status["config"]["notices"] == []

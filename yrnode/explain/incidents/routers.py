@@ -27,6 +27,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import join_names
 from yrnode.policy.cluster.node_faults import is_about_router
 from yrnode.policy.components import routers
+from yrnode.policy.published_health import has_router_started
 
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
@@ -88,18 +89,18 @@ def evaluate_routers(
     serving = {node: unrouted[node] for node, part in by_node.items() if part.condition is Condition.READY}
     lacking = _select_lacking_replicas(serving, unrouted[best], snapshot)
     if by_node[best].condition is Condition.STARTING and (
-        awaited := _list_awaited(health.get(best), groups, snapshot)
+        awaited := _list_awaited(best, health.get(best), groups, snapshot)
     ):
         return Routers(by_node, {ROUTER: HeadlinePart(Condition.READY), **others}, awaited, found)
     return Routers(by_node, {ROUTER: by_node[best], **others}, lacking, found)
 
 
 def _list_awaited(
-    health: NodeHealth | None, groups: Mapping[str, HeadlinePart], snapshot: Snapshot
+    node: str, health: NodeHealth | None, groups: Mapping[str, HeadlinePart], snapshot: Snapshot
 ) -> dict[str, HeadlinePart]:
     """Return the ready groups that a running router has yet to add. The headline names them instead of the router."""
-    reported = health.revisions.components.get(ROUTER) if health else None
-    if health is None or reported is None or reported.state is not ComponentState.READY:
+    # Another node's router that has no group may itself be starting.
+    if health is None or not (health.routed_groups or (node == snapshot.node_name and has_router_started(snapshot))):
         return {}
     lacking = (name for name in snapshot.router_layout.groups if name not in (health.routed_groups or ()))
     ready = (name for name in lacking if groups[name].condition is Condition.READY)
