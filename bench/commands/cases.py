@@ -24,8 +24,8 @@ _READ_FILE = (
     *("render", "render --all", "check --quick", "apply --dry-run", "clean --dry-run", "etcdctl version", "collect"),
     *("files .", "import SCRIPTS"),
 )
-_WAIT_FOR_OTHERS = ("run", "demo", "init", "deploy", "certs", "kv-check", "verify")
-"""Their time is that of hosts, workers or engines. So only their start is timed, with `--help`."""
+_WAIT_FOR_OTHERS = ("run", "demo", "init", "deploy", "certs", "kv-check", "verify", "backup", "restore")
+"""Their time is that of hosts, disks, workers or engines. So only their start is timed, with `--help`."""
 
 COMMANDS = {
     **dict.fromkeys(_ASK_DAEMON, ASKS_DAEMON_S),

@@ -45,6 +45,8 @@ ARGUMENTS = {
     "etcdctl": ("etcdctl", "version"),
     "keys": ("keys", "list"),
     "collect": ("collect",),
+    "backup": ("backup", "backup.tar.gz"),
+    "restore": ("restore", "backup.tar.gz", "--dry-run"),
     "apply": ("apply", "--dry-run"),
     "rollout": ("rollout", "--yes"),
     "config": ("config", "history"),

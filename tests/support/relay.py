@@ -169,7 +169,8 @@ async def relay_before(handler, log=None, **changes):
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, backlog=4096).start()
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
-    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+    # A thread may still be saving a file of the ledgers.
+    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as directory:
         settings = create_settings(run_dir=directory, **{"router_url": url, **changes})
         log = log or Path(directory, "relay.log")
         with log.open("ab") as output:

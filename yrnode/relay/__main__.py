@@ -33,6 +33,7 @@ import yrnode  # noqa: F401
 sys.path.append(sys.path.pop(0))
 
 from yrnode.relay.heap import keep_spare_memory
+from yrnode.relay.protocol import ledger
 from yrnode.relay.protocol.instances import list_instance_sockets
 from yrnode.relay.protocol.line_writer import LineWriter
 from yrnode.relay.protocol.messages import ABORT_SIGNAL, RelaySettings
@@ -184,6 +185,9 @@ def main(settings: RelaySettings) -> int:
 
 def _read_settings() -> RelaySettings:
     settings = RelaySettings(**json.loads(sys.argv[1]))
+    state_dir = os.environ.get("YRNODE_STATE_DIR")
+    if state_dir and os.path.isdir(Path(state_dir, ledger.DIRECTORY)):
+        settings = replace(settings, state_dir=state_dir, node_run_dir=str(Path(settings.run_dir).parent))
     return replace(settings, instance=os.environ.get("YRNODE_INSTANCE", "").rpartition("/")[2])
 
 

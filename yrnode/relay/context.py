@@ -147,7 +147,7 @@ class RelayContext:
     def _account_for(self, trace: RequestTrace) -> None:
         record = trace.record
         model = name_model(record.model, self.balancer.table.models.values())
-        is_lost = counts_as_lost(record.method, record.api, record.outcome)
+        is_lost = _is_lost(record)
         counts: tuple[int, ...] = (*NO_COUNTS, 1) if is_lost else ()
         if trace.uses_tokens:
             usage = count_usage(record)
@@ -161,7 +161,7 @@ class RelayContext:
             self.counts.add("refused")
             self.refusals[record.code] += 1
             self.saturation.record_refusal(record.code, time.monotonic())
-        elif counts_as_lost(record.method, record.api, record.outcome):
+        elif _is_lost(record):
             self.counts.add("lost")
         elif record.is_inference and record.outcome in (COMPLETED, REJECTED):
             self.counts.add("answered")
@@ -207,6 +207,11 @@ class RelayContext:
             "keys_digest": keys_digest,
             "replacements": replacements,
         }
+
+
+def _is_lost(record: RequestRecord) -> bool:
+    """Whether a request counts as lost. One for the background does not, which only its body shows."""
+    return counts_as_lost(record.method, record.api, record.outcome) and (record.is_inference or not record.size)
 
 
 def _is_from_client(request: web.Request) -> bool:

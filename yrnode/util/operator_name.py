@@ -9,6 +9,9 @@ from urllib.parse import quote
 
 from yrnode.model.identity import OPERATOR_VARIABLE, Requester, parse_operator
 
+_MAX_OPERATOR_LENGTH = 200
+"""It keeps the header short. The name of a user and a machine has no secret that a cut could hide."""
+
 
 def build_operator_assignment() -> str:
     """Return the argument for `env` that names this user and this machine to a command on a node."""
@@ -18,7 +21,7 @@ def build_operator_assignment() -> str:
 
 def encode_operator() -> str:
     """Return the operator of this command as a header's value. It is empty if the command was typed here."""
-    return quote(os.environ.get(OPERATOR_VARIABLE, "")[:200], safe="@", errors="replace")
+    return quote(os.environ.get(OPERATOR_VARIABLE, "")[:_MAX_OPERATOR_LENGTH], safe="@", errors="replace")
 
 
 def describe_own_user(node: str) -> str:

@@ -86,7 +86,7 @@ async def test_an_orphan_that_cannot_be_ended_delays_the_start(
 ) -> None:
     process = ProcessInfo(7, "worker", "D", 1, 7, 1)
 
-    async def end_none(processes: list[ProcessInfo], find: FindProcesses, grace_s: float) -> list[ProcessInfo]:
+    async def end_none(processes: list[ProcessInfo], find: FindProcesses, grace_s: float, **_) -> list[ProcessInfo]:
         return processes
 
     monkeypatch.setattr(instance_token, "scan_marked_processes", lambda prefix, _: {f"{prefix}worker/1": [process]})

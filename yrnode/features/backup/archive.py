@@ -22,6 +22,7 @@ from yrnode.model.formats import FORMAT, FORMAT_KEY
 from yrnode.model.json_text import parse_object
 from yrnode.model.limits import Name, Text, WallTime
 from yrnode.model.named_key import NamedKeys
+from yrnode.model.redaction import shorten_text
 from yrnode.node.operator.cluster_records import ClusterRecords, parse_records
 from yrnode.process.json_file import encode_json
 from yrnode.store import codec
@@ -100,7 +101,8 @@ def read_backup(path: Path) -> Backup:
         problem = "a header is invalid"
     except OSError as e:
         raise UsageError(f"{path}: {e.strerror}") from None
-    raise UsageError(f"{path} is damaged, or not an archive of yrnode backup ({problem[:200]!a}); use another copy")
+    problem = shorten_text(problem, 200)
+    raise UsageError(f"{path} is damaged, or not an archive of yrnode backup ({problem!a}); use another copy")
 
 
 def is_plain_path(name: str) -> bool:

@@ -41,7 +41,9 @@ def build_command(settings: messages.RelaySettings) -> tuple[str, ...]:
 
     Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python.
     """
-    argument = json.dumps({key: value for key, value in asdict(settings).items() if key != "instance"})
+    # The relay finds its instance and the ledgers' directories by the marks in its environment.
+    values = {key: value for key, value in asdict(settings).items() if key != "instance" and value != os.devnull}
+    argument = json.dumps(values)
     return sys.executable, "-s", str(Path(relay.__file__).with_name("__main__.py")), argument
 
 
@@ -57,8 +59,6 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         port=router.port,
         router_url="" if router.is_relay else get_inner_router_url(host.cluster, host.node),
         run_dir=str(run_dir),
-        node_run_dir=str(host.directories.run_dir),
-        state_dir=str(host.directories.state_dir),
         processes=router.relay.processes or processes or 1,
         has_tls=router.tls is not None,
         awaits_rules=True,
