@@ -74,7 +74,7 @@ def get_socket_peer(request: web.Request) -> SocketPeer:
 async def identify_requester(request: web.Request) -> Requester:
     """Return the user who has sent a request, with the operator that the command names.
 
-    Only the user is certain. Whoever may change the cluster can name any operator.
+    Only the user is certain. A user who may change the cluster can name any operator.
     """
     requester = await get_socket_peer(request).identify()
     if operator := parse_operator(request.headers.get(OPERATOR_HEADER, "")):
