@@ -2,13 +2,13 @@
 # Without PYTHON, one is searched, and only when an environment has to be created.
 PYTHON ?=
 require_path = $(if $(filter /%,$(firstword $(1))),"$(1)",$(error $(1)))
-find_python = $(call require_path,$(shell packaging/tools/find_python.sh "$(PYTHON)" $(1)))
+find_python = $(call require_path,$(shell PATH="$(2)$$PATH" packaging/tools/find_python.sh "$(PYTHON)" $(1)))
 # The last supported datasystem whose workers meet in etcd. Existing clusters keep it.
 ETCD_DATASYSTEM := 0.8.1
 # The wheels of later ones need glibc 2.35.
 IS_OLD_GLIBC = $(filter 2.2% 2.30 2.31 2.32 2.33 2.34,$(shell getconf GNU_LIBC_VERSION 2>/dev/null))
 # The tests, the labs and the real model prefer the Python of vllm-ascend's image.
-USABLE_PYTHON = $(call find_python,3.11 3.12 3.10 3.13 3.15 3.14)
+USABLE_PYTHON = $(call find_python,3.11 3.12 3.10 3.13 3.15 3.14,$(CURDIR)/$(OPTIMIZED_PYTHON)/bin:)
 # The demo prefers the newest one that has the datasystem.
 DEMO_PYTHON = $(call find_python,$(if $(IS_OLD_GLIBC),,3.13) 3.12 3.11 3.10 3.15 3.14 3.13)
 VENV := .venv
@@ -26,6 +26,8 @@ ROUTER_RELEASE := vllm-router==0.1.17
 AGENT_RELEASES := @anthropic-ai/claude-code@2.1.361 @openai/codex@0.183.0 opencode-ai@1.19.6
 MOONCAKE_RELEASE := mooncake-transfer-engine-non-cuda==0.3.15
 VERSIONS := .versions
+# Most of a test stack's CPU time goes to starts of Python, and this build needs a quarter less of it than pyenv's.
+OPTIMIZED_PYTHON := $(VERSIONS)/conda-3.11
 # The release beside which the relay's cost is measured.
 PEER_ROUTER := $(VERSIONS)/vllm-router-0.2.0
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
@@ -70,7 +72,7 @@ endef
 
 .PHONY: demo demo-model lint docs manual examples packages lock clean
 .PHONY: test quick-suite test-latest-python test-acceptance test-all test-release test-newest
-.PHONY: etcd parts systemd-python chromium podman docker qemu
+.PHONY: optimized-python etcd parts systemd-python chromium podman docker qemu
 .PHONY: vllm-lab chat-model arm-package other-versions coding-agents mooncake
 .PHONY: bench outages week
 demo: $(DEMO)/.local etcd
@@ -141,7 +143,12 @@ $(DEMO)/.local: packaging/requirements/local.txt pyproject.toml
 $(VENV)/.local: packaging/requirements/local.txt pyproject.toml
 	$(call install,local)
 
-$(VENV)/.dev: packaging/requirements/dev.txt pyproject.toml
+# Without micromamba, or if it fails, the tests take another Python.
+optimized-python:
+	-@[ -n "$(PYTHON)" ] || [ -e $(VENV)/.dev ] || ! command -v micromamba >/dev/null || \
+		$(MAKE) -s $(OPTIMIZED_PYTHON)/.done 1>&2
+
+$(VENV)/.dev: packaging/requirements/dev.txt pyproject.toml | optimized-python
 	$(call install,dev)
 
 $(VENV)/.packages: packaging/requirements/packages.txt pyproject.toml
