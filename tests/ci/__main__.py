@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -41,7 +42,7 @@ def run_queued_tests(arguments, options):
     finished = run_queue(plan_jobs(tests, timing.read_durations()), arguments, options.jobs or DEFAULT_SLOTS)
     timing.save_durations(finished)
     failures = [f"FAILED {each.job.name}" for each in finished if each.code != PASSED]
-    print(*timing.describe_times(finished), "", *failures, sep="\n")
+    print(*failures, sep="\n")
     return FAILED if failures else PASSED
 
 
@@ -51,10 +52,9 @@ def install_programs(tests):
     return not targets or subprocess.call(["make", "--no-print-directory", "-j2", *targets]) == 0
 
 
-def run_parts(options, arguments):
+def run_parts(options, arguments, results_file):
     """Yield the exit code of each part of the suite."""
     suite = SUITES[options.suite]
-    recording = [f"--results={options.results}"] if options.results else []
     for name, run, selection in (
         ("fast tests", run_fast_tests, suite.fast),
         ("queue", run_queued_tests, suite.queued),
@@ -64,7 +64,7 @@ def run_parts(options, arguments):
         marks = f"({selection.marks}) and ({options.marks})" if options.marks else selection.marks
         print(f"== {name}", flush=True)
         started = time.monotonic()
-        code = run(["-m", marks, *selection.arguments, *arguments, *recording], options)
+        code = run(["-m", marks, *selection.arguments, *arguments, f"--results={results_file}"], options)
         outcome = {PASSED: "passed", NO_TESTS: "nothing to run"}.get(code, "FAILED")
         print(f"== {name}: {outcome} after {(time.monotonic() - started) / 60:.1f} min", flush=True)
         yield code
@@ -80,12 +80,14 @@ def main():
     options, arguments = parser.parse_known_args()
     options.is_partial = bool(options.marks or set(arguments) - {"--no-skips"})
     os.environ.setdefault("YRNODE_TEST_FAULTS_S", str(SUITES[options.suite].seeded_faults_s))
-    codes = set(run_parts(options, arguments)) - {NO_TESTS}
+    with tempfile.TemporaryDirectory() as directory:
+        results_file = options.results or Path(directory, "results.jsonl")
+        codes = set(run_parts(options, arguments, results_file)) - {NO_TESTS}
+        results = read_results(results_file)
+    print(*timing.describe_times(results), "", *summarize_results(results), sep="\n")
     if not options.results:
         return codes == {PASSED}
 
-    results = read_results(options.results)
-    print(*summarize_results(results), sep="\n")
     has_passed = bool(results) and codes <= {PASSED}
     # Arguments may have selected only some tests, and the others still need the file.
     if has_passed and not options.is_partial:

@@ -1,6 +1,7 @@
 """What the suites need from pytest: derived marks, the tests of a job, skips as failures, and lasting results."""
 
 import json
+import os
 import subprocess
 from collections import defaultdict
 from pathlib import Path
@@ -12,6 +13,7 @@ from tests.ci.suites import KINDS, OLDER_LABS_IN_ALL, RELEASE_PATHS, SCENARIO_TE
 from tests.support.ascend_releases import NEWEST, find_release
 
 WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
+_CPU = {"began_s": 0.0}
 
 
 def pytest_addoption(parser):
@@ -33,6 +35,23 @@ def read_job(config):
     return set(json.loads(config.option.only_tests.read_text()))
 
 
+def _read_cpu_s():
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
+
+def pytest_runtest_logstart():
+    _CPU["began_s"] = _read_cpu_s()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    # The report also carries this from a worker of xdist.
+    report.cpu_s = _read_cpu_s() - _CPU["began_s"]
+    return report
+
+
 class ResultWriter:
     def __init__(self, file):
         self.file = file
@@ -50,7 +69,8 @@ class ResultWriter:
         reports = self.reports.pop(report.nodeid)
         outcome, reason = min(map(read_outcome, reports), key=lambda each: WORST_FIRST.index(each[0]))
         seconds = round(sum(each.duration for each in reports), 2)
-        add_result(self.file, Result(report.nodeid, outcome, reason, seconds, self.commit))
+        cpu_s = round(getattr(report, "cpu_s", 0.0), 2)
+        add_result(self.file, Result(report.nodeid, outcome, reason, seconds, self.commit, cpu_s))
 
 
 def read_outcome(report):

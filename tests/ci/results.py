@@ -12,6 +12,8 @@ class Result(NamedTuple):
     reason: str
     seconds: float
     commit: str
+    cpu_s: float = 0.0
+    """That of the test and of the processes that it has ended. A shared stack counts for its last test."""
 
     @property
     def is_done(self):

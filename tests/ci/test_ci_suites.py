@@ -83,7 +83,7 @@ def test_each_test_runs_once_in_its_lane(run_suite):
         "test_x.py (alone)": ["test_workers"],
         "test_x.py (engine)": ["test_lab[0.35.0rc1]"],
     }
-    assert "      1  test_x.py (alone)" in output.partition("minutes  tests  file")[2]
+    assert "      4  test_x.py" in output.partition("tests  file")[2]
     output = run_suite(OF_EACH_KIND, "release", "-v").stdout
     assert list_passed(output) == {"test_x.py (engine)": ["test_trait", "test_on_cpu", "test_lab[0.18.0]"]}
 
@@ -229,6 +229,20 @@ def test_killed():
 
 def test_a_killed_run_has_shown_its_failures(run_suite):
     assert "'seen' == 'expected'" in run_suite(KILLED, "all", "--results=results").stdout
+
+
+BUSY_CHILD = """
+import subprocess, sys
+
+def test_has_a_busy_child():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.2: pass"])
+"""
+
+
+def test_the_cpu_time_of_a_test_includes_its_processes(run_suite, tmp_path):
+    run_suite(BUSY_CHILD, "all", "--results=results", "test_x.py")
+    [result] = read_results(tmp_path / "results")
+    assert result.cpu_s > 0.1
 
 
 def test_a_second_run_leaves_out_what_has_passed(run_suite, tmp_path):

@@ -1,10 +1,15 @@
-"""Where the time of the queue went. The next run on this machine orders its jobs by it."""
+"""Where the time of a run went. The next run on this machine orders its jobs by it.
+
+`python -m tests.ci.timing RESULTS` prints the times of all files in a file of results, also of an interrupted run.
+"""
 
 import json
-from collections import Counter
+import sys
+from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.ci.results import read_results
 from tests.ci.schedule import Job
 
 DURATIONS_FILE = Path(".test-durations.json")
@@ -30,18 +35,20 @@ def save_durations(finished):
     DURATIONS_FILE.write_text(json.dumps({**read_durations(), **measured}, indent=0, sort_keys=True))
 
 
-def describe_times(finished):
-    """Yield the lines of three tables. Jobs run side by side, so their sum exceeds the time of the run."""
-    groupings = {
-        "lane": lambda job: job.lane.value,
-        "folder": lambda job: str(Path(job.file).parent),
-        "file": lambda job: job.name,
-    }
-    for title, find_group in groupings.items():
-        seconds, tests = Counter(), Counter()
-        for each in finished:
-            seconds[find_group(each.job)] += each.seconds
-            tests[find_group(each.job)] += len(each.job.tests)
-        yield f"\nminutes  tests  {title}"
-        for group, total in seconds.most_common(SHOWN_ROWS):
-            yield f"{total / 60:7.1f}  {tests[group]:5}  {group}"
+def describe_times(results, rows=SHOWN_ROWS):
+    """Yield the lines of two tables. Files run side by side, so their sum exceeds the time of the run."""
+    for title, find_group in {"folder": lambda file: file.parent, "file": lambda file: file}.items():
+        groups = defaultdict(list)
+        for each in results:
+            groups[find_group(Path(each.test.partition("::")[0]))].append(each)
+        sums = [
+            (sum(each.seconds for each in members), sum(each.cpu_s for each in members), len(members), group)
+            for group, members in groups.items()
+        ]
+        yield f"\nseconds    CPU  tests  {title}"
+        for seconds, cpu_s, tests, group in sorted(sums, reverse=True)[:rows]:
+            yield f"{seconds:7.0f} {cpu_s:6.0f} {tests:6}  {group}"
+
+
+if __name__ == "__main__":
+    print(*describe_times(read_results(Path(sys.argv[1])), rows=None), sep="\n")
