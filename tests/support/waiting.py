@@ -20,6 +20,11 @@ def scale(seconds: float) -> float:
     return seconds * DEADLINE_FACTOR
 
 
+def scale_timeout(seconds: float) -> str:
+    """Return a short timeout for a cluster file. It grows on a slow machine, as the deadlines do."""
+    return f"{round(scale(seconds) * 1000)}ms"
+
+
 def wait_until(
     condition: Callable[[], Any],
     seconds: float = DEADLINE_S,
