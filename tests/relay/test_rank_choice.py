@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from yrnode.relay.conversation import hash_conversation, hash_opening, is_later_turn
+from yrnode.relay.conversation import hash_beginning, is_later_turn
 from yrnode.relay.demand import read_demand
 from yrnode.relay.rank_choice import Target, choose_rank
 
@@ -13,6 +13,14 @@ SEEDS = range(10)
 A, A2, B, C = (Target(f"http://{name}", name[0]) for name in ("a", "a2", "b", "c"))
 CACHED = {"cache_control": {"type": "ephemeral"}}
 LONG = "Follow the rules of this project. " * 500
+
+
+def hash_conversation(fields):
+    return hash_beginning(fields)[0]
+
+
+def hash_opening(fields, salt=""):
+    return hash_beginning(fields, salt)[1]
 
 
 def text(words, **keys):

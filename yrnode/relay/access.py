@@ -51,9 +51,9 @@ class Access:
 
         A named key is removed from every header, because some clients send their key in several.
         """
-        headers = [(name, value) for name, value in _omit(headers, NODE_HEADER) if NAMED_KEY_PREFIX not in value]
         if key := self._choose_key(group, model):
             return _replace_key(headers, key)
+        headers = _omit_secrets(headers)
         others = [key for key in self.offered_keys if NAMED_KEY_PREFIX not in key]
         if others and all(name.lower() != "authorization" for name, _ in headers):
             # The ranks may have a key that yrnode does not know, and they ignore x-api-key.
@@ -94,8 +94,10 @@ class Access:
 
 
 def _replace_key(headers: Headers, key: str) -> Headers:
-    return [*_omit(headers, "authorization", "x-api-key"), ("Authorization", f"Bearer {key}")]
+    return [*_omit_secrets(headers, "authorization", "x-api-key"), ("Authorization", f"Bearer {key}")]
 
 
-def _omit(headers: Headers, *names: str) -> Headers:
-    return [(name, value) for name, value in headers if name.lower() not in names]
+def _omit_secrets(headers: Headers, *names: str) -> Headers:
+    """Omit these headers, the node's secret, and any header with a named key."""
+    names += (NODE_HEADER,)
+    return [header for header in headers if header[0].lower() not in names and NAMED_KEY_PREFIX not in header[1]]

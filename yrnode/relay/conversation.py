@@ -26,24 +26,20 @@ _FIRST_ANSWER = re.compile(r"[\n>|\uff5c](?:[Aa]ssistant|ASSISTANT)[\n:<|\uff5c]
 """Matches the beginning of an assistant's turn in the common chat templates."""
 
 
-def hash_conversation(fields: Mapping[str, Any], salt: str = "") -> bytes | None:
-    """Hash all that precedes the assistant's first turn, in a request of any API. Return None without a prompt.
+def hash_beginning(fields: Mapping[str, Any], salt: str = "") -> tuple[bytes | None, int]:
+    """Return the hash of a conversation, and the checksum of its opening, in a request of any API.
 
+    The hash covers all that precedes the assistant's first turn, and is None without a prompt. Many conversations
+    may share an opening, and a shorter prompt has the checksum 0.
     `salt`: that of the key's prefix cache. With another one, the same beginning shares no blocks.
     """
-    beginning = b"".join(text.encode(errors="replace") for text in _list_beginning(fields))
-    return hashlib.sha256(salt.encode() + beginning).digest() if beginning else None
-
-
-def hash_opening(fields: Mapping[str, Any], salt: str = "") -> int:
-    """Return a checksum of a prompt's opening, which many conversations may share. It is 0 for a shorter prompt."""
+    beginning = "".join(_list_beginning(fields))
+    conversation = hashlib.sha256((salt + beginning).encode(errors="replace")).digest() if beginning else None
     prompt = fields.get("prompt")
-    opening = ""
-    for text in [prompt] if isinstance(prompt, str) else _list_beginning(fields):
-        opening += text[: OPENING_LENGTH - len(opening)]
-        if len(opening) == OPENING_LENGTH:
-            return zlib.crc32((_identify_start(fields, salt) + opening).encode(errors="replace"))
-    return 0
+    opening = (prompt if isinstance(prompt, str) else beginning)[:OPENING_LENGTH]
+    if len(opening) < OPENING_LENGTH:
+        return conversation, 0
+    return conversation, zlib.crc32((_identify_start(fields, salt) + opening).encode(errors="replace"))
 
 
 def _identify_start(fields: Mapping[str, Any], salt: str) -> str:

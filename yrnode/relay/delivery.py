@@ -366,9 +366,13 @@ class RelayDelivery:
     def _record_progress(self) -> None:
         """Clear the request's failures and its quarantine, because it has shown that it does not crash the engine."""
         self._context.quarantine.release(self._client.fingerprint, QuarantineState.SUSPECT, QuarantineState.ISOLATED)
+        self._comparison.record_acceptance()
+        record = self._client.trace.record
+        if not (record.was_delayed or record.was_resumed):
+            # The request has not failed or waited, so there is nothing else to clear.
+            return
         if self._history.retries:
             self._context.budget.record_successful_retry()
-        self._comparison.record_acceptance()
         self._history = RetryHistory()
         self._own_error = None
         self._backoff = RequestBackoff()

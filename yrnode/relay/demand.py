@@ -11,9 +11,8 @@ from msgspec import Struct
 
 from yrnode.injected.middleware import marks
 from yrnode.injected.middleware.outline import ARRAY
-from yrnode.relay.conversation import hash_conversation, hash_opening, is_later_turn
+from yrnode.relay.conversation import hash_beginning, is_later_turn
 from yrnode.relay.protocol.paths import may_reach_engine
-from yrnode.relay.protocol.request_record import OPENING_LENGTH
 from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
@@ -104,12 +103,13 @@ def read_demand(
     `has_router`: a router is behind the relay. `salt`: that of the key's prefix cache.
     """
     prompts = _count_prompts(fields)
+    conversation, opening = hash_beginning(fields, salt)
     transfer = fields.get("kv_transfer_params")
     return Demand(
         method,
         path,
         _read_model(fields, body),
-        hash_conversation(fields, salt),
+        conversation,
         has_router and _fits_vllm_router(path, fields),
         prompts,
         len(body),
@@ -119,7 +119,7 @@ def read_demand(
         names_blocks=isinstance(transfer, dict) and bool(transfer.get("remote_block_ids")),
         sequences=_count_sequences(fields, prompts),
         has_several_choices=fields.get("n") not in (None, 1, "1"),
-        opening=hash_opening(fields, salt) if len(body) > OPENING_LENGTH else 0,
+        opening=opening,
     )
 
 

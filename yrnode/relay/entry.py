@@ -32,6 +32,7 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.guard import EntryGuard
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
+from yrnode.relay.protocol.paths import INFERENCE_PATHS
 from yrnode.relay.protocol.request_id import ID_HEADER
 from yrnode.relay.protocol.request_record import CANCELLED, LOST
 from yrnode.relay.request_trace import get_trace, is_test_request
@@ -67,7 +68,9 @@ class RelayEntry:
     async def create_runner(self) -> web.BaseRunner:
         """Create the HTTP server, which does not listen by itself."""
         app = web.Application()
-        app.router.add_route("*", "/{path:(?s:.*)}", self._record_request, expect_handler=_postpone_continue)
+        # aiohttp finds a plain path several times as fast as a pattern.
+        for path in (*INFERENCE_PATHS, "/{path:(?s:.*)}"):
+            app.router.add_route("*", path, self._record_request, expect_handler=_postpone_continue)
         app.on_response_prepare.append(self._add_cors_to_error)
         app.on_response_prepare.append(self._add_request_id)
         app.on_response_prepare.append(self._close_if_leaving)

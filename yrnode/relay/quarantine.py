@@ -56,7 +56,7 @@ class Quarantine:
 
     def get_state(self, fingerprint: str) -> QuarantineState:
         found, state, until = _ENTRY.unpack_from(self._table, _locate(fingerprint))
-        if found.hex() == fingerprint and time.monotonic() < until:
+        if state and found.hex() == fingerprint and time.monotonic() < until:
             return QuarantineState(state)
         return QuarantineState.CLEAR
 

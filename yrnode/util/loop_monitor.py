@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from weakref import WeakKeyDictionary
 
 from yrnode.util.scheduling import compute_delay
 
@@ -70,14 +69,13 @@ class LoopMonitor:
         return self._get_current_stall_s() or (self._last_stall_s if recent else 0.0)
 
 
-_MONITORS: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopMonitor] = WeakKeyDictionary()
-
-
 def get_monitor(tick_s: float = TICK_S) -> LoopMonitor:
     """Return the shared monitor of the running event loop, which the first call starts."""
-    loop = asyncio.get_running_loop()
-    if (monitor := _MONITORS.get(loop)) is None:
-        monitor = _MONITORS[loop] = LoopMonitor(tick_s)
+    # Each request of the relay comes here five times, and an attribute is found sooner than a weak key.
+    attributes = vars(asyncio.get_running_loop())
+    monitor: LoopMonitor | None = attributes.get("yrnode_monitor")
+    if monitor is None:
+        monitor = attributes["yrnode_monitor"] = LoopMonitor(tick_s)
         monitor.start()
     return monitor
 
