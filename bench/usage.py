@@ -20,7 +20,8 @@ from yrnode.features.requests.usage_database import FILE, open_database
 from yrnode.features.requests.usage_entries import UsageEntry, encode_rows, floor_hour
 from yrnode.relay.protocol.access_log import list_log_files
 
-ROUNDS = 5
+ROUNDS = 11
+"""A month's report takes a third of the time of the command's start, whose noise is subtracted from it."""
 HOURS = 396 * 24
 """13 months."""
 KEYS = 200
