@@ -38,7 +38,7 @@ from tests.support.releases import VERSION_0_7_0, build_release
 from tests.support.waiting import until
 from yrnode.injected.middleware import marks
 
-ROUNDS = 7
+ROUNDS = 9
 MAX_CPU_RATIO = 1.05
 STREAMS = 100
 CHUNK_PERIOD_S = 0.04
