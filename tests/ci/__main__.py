@@ -13,6 +13,7 @@ import pytest
 
 from tests.ci import timing
 from tests.ci.job_queue import PYTEST, collect_tests, run_queue
+from tests.ci.pauses import pause_at_random
 from tests.ci.results import read_results, summarize_results
 from tests.ci.schedule import DEFAULT_SLOTS, plan_jobs
 from tests.ci.suites import SUITES, list_installations, list_names
@@ -77,10 +78,11 @@ def main():
     parser.add_argument("--results", type=Path, help="continue the run that this file records")
     parser.add_argument("--jobs", type=int, help="run at most this many files at once")
     parser.add_argument("--install", action="store_true", help="install the large programs that the tests need")
+    parser.add_argument("--pause-every", type=float, default=0, help="the mean seconds between pauses of all tests")
     options, arguments = parser.parse_known_args()
     options.is_partial = bool(options.marks or set(arguments) - {"--no-skips"})
     os.environ.setdefault("YRNODE_TEST_FAULTS_S", str(SUITES[options.suite].seeded_faults_s))
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, pause_at_random(options.pause_every):
         results_file = options.results or Path(directory, "results.jsonl")
         codes = set(run_parts(options, arguments, results_file)) - {NO_TESTS}
         results = read_results(results_file)

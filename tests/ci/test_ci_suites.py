@@ -245,6 +245,22 @@ def test_the_cpu_time_of_a_test_includes_its_processes(run_suite, tmp_path):
     assert result.cpu_s > 0.1
 
 
+PAUSED = """
+import signal
+from tests.support.waiting import wait_until
+
+def test_is_continued():
+    signals = []
+    signal.signal(signal.SIGCONT, lambda *_: signals.append("continued"))
+    wait_until(lambda: signals)
+"""
+
+
+def test_a_run_with_pauses(run_suite):
+    done = run_suite(PAUSED, "quick", "--pause-every=0.5", "test_x.py")
+    assert done.returncode == 0, done.stdout
+
+
 def test_a_second_run_leaves_out_what_has_passed(run_suite, tmp_path):
     results = tmp_path / "results"
     arguments = (SKIP + KNOWN_FAULT + INTERRUPTED, "all", f"--results={results}")
