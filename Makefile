@@ -145,8 +145,7 @@ $(VENV)/.local: packaging/requirements/local.txt pyproject.toml
 
 # Without micromamba, or if it fails, the tests take another Python.
 optimized-python:
-	-@[ -n "$(PYTHON)" ] || [ -e $(VENV)/.dev ] || ! command -v micromamba >/dev/null || \
-		$(MAKE) -s $(OPTIMIZED_PYTHON)/.done 1>&2
+	-@$(if $(PYTHON)$(wildcard $(VENV)/.dev),,$(if $(shell command -v micromamba),$(MAKE) -s $(OPTIMIZED_PYTHON)/.done 1>&2))
 
 $(VENV)/.dev: packaging/requirements/dev.txt pyproject.toml | optimized-python
 	$(call install,dev)
