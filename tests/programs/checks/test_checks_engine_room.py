@@ -6,6 +6,7 @@ import pytest
 from aiohttp import web
 
 from tests.programs.checks.test_checks_answers import AnsweringServers
+from yrnode.model.message import to_chinese
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import EngineSample, parse_engine_metrics
 from yrnode.programs.vllm.client.own_requests import NoRoom, OwnRequests
@@ -39,6 +40,13 @@ def test_a_long_prompt_needs_room(name):
     except NoRoom as e:
         refusal = str(e)
     assert reason in refusal if reason else not refusal
+
+
+@pytest.mark.parametrize("name", ["nearly full", "it does not fit", "a queue", "no metrics"])
+def test_the_reason_has_a_chinese_form(name):
+    with pytest.raises(NoRoom) as caught:
+        OwnRequests().admit_long_prompt("x" * 1000, CASES[name][0], clients=7, are_stuck=False)
+    assert not to_chinese(str(caught.value)).isascii()
 
 
 @pytest.mark.parametrize("check", ["cache", "answers"])

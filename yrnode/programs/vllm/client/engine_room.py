@@ -5,6 +5,7 @@ vLLM admits requests in their order. So a prompt that does not fit into the free
 
 from __future__ import annotations
 
+from yrnode.model.message import Message
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.vllm.client.engine_metrics import EngineSample
 
@@ -19,14 +20,17 @@ def describe_lack_of_room(
     `are_requests_stuck`: earlier samples have shown that later requests overtake the waiting ones.
     """
     if clients and not sample.has_metrics:
-        return "the engine has requests, and no metrics show whether it has room"
+        return Message(
+            "the engine has requests, and no metrics show whether it has room",
+            "引擎正在处理请求，且没有指标能表明它是否还有余量",
+        )
     if sample.cache_usage >= FULL_CACHE:
-        return "the engine's KV cache is nearly full"
+        return Message("the engine's KV cache is nearly full", "引擎的 KV cache 即将用满")
     if sample.cache_usage > 0 and tokens > (1 - sample.cache_usage) * sample.cache_tokens:
-        return "the prompt may not fit into the engine's free blocks"
+        return Message("the prompt may not fit into the engine's free blocks", "引擎的空闲块可能容纳不下该提示词")
     if sample.has_waiting_reasons:
         has_queue = sample.waiting > sample.deferred
     else:
         # An engine that computes nothing and has free blocks lacks no capacity.
         has_queue = sample.waiting > 0 and sample.running > 0 and not are_requests_stuck
-    return "requests wait in the engine's queue" if has_queue else ""
+    return Message("requests wait in the engine's queue", "有请求正在引擎的队列中等待") if has_queue else ""
