@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -19,12 +21,17 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.virtual_time
 
 NODES = ("a", "b", "c")
 SERVES = cluster()
 RESTARTS = cluster(starting(fault("n1")))
 WITHOUT_ETCD = cluster(**NO_ETCD)
+
+
+async def wait_for(condition: Callable[[], object]) -> None:
+    """Poll rarely, because each poll takes real time."""
+    await until(lambda: asyncio.sleep(0.25, condition()), 120)
 
 
 @dataclass
@@ -74,7 +81,7 @@ class Senders:
         began_at = time.monotonic()
         for state in self.states.values():
             state.view = view
-        await until(lambda: len(self.chat.list_messages()) >= before + messages, 120)
+        await wait_for(lambda: len(self.chat.list_messages()) >= before + messages)
         found = self.chat.list_messages()[before:]
         print(*(f"{m.body['state']} from {m.body['node']} after {m.monotonic - began_at:.1f} s" for m in found))
         return sorted((m.body["node"], m.body["state"]) for m in found)
@@ -86,23 +93,23 @@ async def test_one_message_for_each_change_whichever_sender_is_left(tmp_path: Pa
         try:
             for node in NODES:
                 senders.start(node)
-            await until((tmp_path / "c/notifications.json").exists, 120)
-            await until(lambda: '"has_served": true' in (tmp_path / "c/notifications.json").read_text(), 120)
+            await wait_for((tmp_path / "c/notifications.json").exists)
+            await wait_for(lambda: '"has_served": true' in (tmp_path / "c/notifications.json").read_text())
 
             # The active sender dies with etcd, and the next one dies after its message.
-            await until(senders.find_active, 120)
+            await wait_for(senders.find_active)
             await senders.stop(first := senders.find_active())
             ((second, state),) = await senders.show(WITHOUT_ETCD)
             assert state == "unknown"
             await senders.stop(second)
             (last,) = senders.running
-            await until(senders.find_active, 120)
+            await wait_for(senders.find_active)
             assert await senders.show(SERVES) == [(last, "serving")]
 
             # Both return with outdated files. Then the active sender is cut off.
             senders.start(first)
             senders.start(second)
-            await until(lambda: all(len(n._file.log.term.reached) == 3 for n in senders.running.values()), 120)
+            await wait_for(lambda: all(len(n._file.log.term.reached) == 3 for n in senders.running.values()))
             cut = senders.states[senders.find_active()]
             cut.port += 1
             reports = await senders.show(RESTARTS, messages=2)
