@@ -131,6 +131,7 @@ def test_any_bytes_in_any_parts(api, data, cuts, half):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_thousands_of_random_requests_leak_nothing(tmp_path):
     """Beside slow and half-closed clients."""

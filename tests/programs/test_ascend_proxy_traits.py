@@ -28,7 +28,8 @@ from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterError
 
 FAKE = [sys.executable, Path(__file__).parents[1] / "support" / "ascend_proxy.py"]
-FAKES = ["fake", pytest.param("fake-0.18.0", marks=pytest.mark.long)]
+OLDER_FAKE = [pytest.mark.long, pytest.mark.release]
+FAKES = ["fake", pytest.param("fake-0.18.0", marks=OLDER_FAKE)]
 REAL = [
     pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(300)])
     for release in RELEASES
@@ -191,7 +192,7 @@ async def test_a_backend_returns_after_a_poll_without_an_answer(lab: ProxyWithSe
         await lab.wait_for_backends({r.url for r in lab.routes})
 
 
-@pytest.mark.parametrize("lab", [*FAKES, pytest.param("fake-leaking", marks=pytest.mark.long), *REAL], indirect=True)
+@pytest.mark.parametrize("lab", [*FAKES, pytest.param("fake-leaking", marks=OLDER_FAKE), *REAL], indirect=True)
 async def test_a_request_whose_client_has_left_keeps_only_some_releases_busy(lab: ProxyWithServers) -> None:
     await lab.client.remove_backend(lab.dead_p, 2.0)
     lab.release.clear()
