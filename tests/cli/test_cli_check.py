@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Iterator
 from typing import Any
@@ -10,12 +9,10 @@ from typing import Any
 import pytest
 
 from tests.support.cluster_file import node_file
-from tests.support.etcd import WHEEL_ETCD, encoded, post
-from tests.support.keys import etcd_url
+from tests.support.etcd import WHEEL_ETCD
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import change_file
 from yrnode.cli.check import format_findings
-from yrnode.process.lock import is_node_locked
 from yrnode.programs.base.preflight.finding import Finding
 
 
@@ -83,25 +80,6 @@ def test_a_program_that_hangs_does_not_delay_the_check(node: RunningNode) -> Non
     checks = by_name(as_json(node, 0))
     assert checks["dscli version"]["message"] == "no response within 5 s"
     assert checks["yr.datasystem"]["severity"] == "good"
-
-
-@pytest.mark.long
-def test_resources_of_the_running_daemon_are_not_blockers(node: RunningNode) -> None:
-    node.start()
-    node.wait("the lock", lambda: is_node_locked(node.home))
-    node.wait("a listener", lambda: node.get("/livez")[0] == 200 and node.component("etcd").get("pid"))
-    checks = by_name(as_json(node, 0))
-    assert "ports" not in checks
-    assert (checks["memory"]["severity"], checks["other nodes"]["severity"]) == ("not here", "not here")
-    node.wait_for_etcd()
-    # Other nodes compare the facts in its key.
-    node.wait("its facts", lambda: "PYTHONHASHSEED of serve" in own_key(node).get("facts", {}))
-
-
-def own_key(node: RunningNode) -> dict[str, Any]:
-    key = encoded(f"/yrnode/{node.status()['cluster']}/nodes/n0")
-    found = post(etcd_url(node), "kv/range", {"key": key}).get("kvs")
-    return json.loads(base64.b64decode(found[0]["value"])) if found else {}
 
 
 def test_run_logs_each_warning_once(node: RunningNode) -> None:

@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
 from tests.support.waiting import scale
 
 
