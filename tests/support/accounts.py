@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.node import RunningNode
+from yrnode.process import process_table
 
 ROOT = Path(__file__).resolve().parents[2]
 _NAMES = ("daemon", "bin", "games", "nobody")
@@ -55,3 +56,10 @@ def users_of(pids: dict[str, int]) -> dict[str, str]:
     lines = subprocess.run(words, capture_output=True, text=True, check=True).stdout.splitlines()
     found = dict(line.split() for line in lines)
     return {name: found[str(pid)] for name, pid in pids.items()}
+
+
+def shared_memory(leader: int) -> set[str]:
+    """Inodes of the worker's memory that processes of the rank have mapped."""
+    members = [proc.pid for proc in process_table.list_processes() if proc.session_id == leader]
+    lines = [line for pid in members for line in Path(f"/proc/{pid}/maps").read_text().splitlines()]
+    return {line.split()[4] for line in lines if "memfd:datasystem" in line}

@@ -15,9 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.node.test_accounts import shared_memory
 from tests.support import netns
-from tests.support.accounts import opened, system_users
+from tests.support.accounts import opened, shared_memory, system_users
 from tests.support.cluster_file import REMOVED, cluster_file
 from tests.support.node import manage
 from tests.support.rank_client import ask

@@ -25,7 +25,7 @@ suppress-health-check = ["all"]
 max-examples = 10
 database = "none"
 
-# It never ends. test_real_answers.py validates its messages.
+# It never ends. test_scripting_with_json.py validates its messages.
 [[operations]]
 include-path = "/stream"
 enabled = false
