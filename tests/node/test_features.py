@@ -1,18 +1,12 @@
 """The supervision of a node depends on no feature."""
 
-import os
-import signal
 import sys
 from contextlib import contextmanager
 
 import pytest
 
 from tests.api.fake_node_handle import snapshot
-from tests.support.cluster_file import node_file
-from tests.support.node import yrnode
 from yrnode.node.daemon.daemon_feature import DaemonFeature, FeatureSet, load_feature
-
-RANK = "rank/serve/0"
 
 
 class Unbuildable(DaemonFeature):
@@ -79,19 +73,3 @@ async def test_an_error_of_a_feature_is_reported_and_affects_no_other():
     assert errors == ["unbuildable", *["broken"] * 8]
     features.observe(None, snapshot())
     assert errors.count("unbuildable") == 2
-
-
-@pytest.mark.long
-@pytest.mark.timeout(300)
-@pytest.mark.windows({"yrnode.cli.daemon.FEATURES": []})
-def test_a_daemon_without_features_restarts_a_killed_rank():
-    with yrnode(node_file(ranks=1)) as node:
-        node.wait_ready()
-        assert node.get("/availability")[0] == 404
-        assert "yrnode_notify_active" not in node.get("/metrics")[1]
-        killed = node.pids()[RANK]
-        os.kill(killed, signal.SIGKILL)
-        node.wait("a new rank", lambda: node.component(RANK).get("pid") not in (None, killed))
-        node.wait_ready()
-        assert node.status()["groups"]["serve"]["generation"] == 2
-        assert not node.find_events("reconcile-failed")

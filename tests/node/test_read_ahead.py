@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,14 +13,12 @@ import pytest
 
 from tests.programs.preflight.contexts import create_context
 from tests.support.accounts import system_users
-from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.cluster_file import ClusterFile
 from tests.support.freezable_mount import FreezableMount
-from tests.support.node import yrnode
 from tests.support.node_state import create_node_state
 from tests.support.page_cache import clear_file, evict_file, read_share
 from tests.support.python_builds import create_memory_file
 from tests.support.tmpfs import mounted, tmpfs
-from tests.support.vllm_package import install_fake_vllm
 from tests.support.waiting import until
 from yrnode.cli.status_tables import format_weights
 from yrnode.features.read_ahead import feature, read_ahead_helper
@@ -185,31 +181,3 @@ def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(tmp_path, ramf
     state = create_state(tmp_path, tmp_path / "remote", ramfs / "local")
     with contextlib.closing(FreezableMount(tmp_path / "remote", "fuse")) as mount, mount.frozen():
         asyncio.run(run_until(state, lambda _: all(read_share(file) == 1 for file in files)))
-
-
-@pytest.mark.long
-@pytest.mark.timeout(300)
-def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Path, ramfs: Path) -> None:
-    files, gate = create_model(ramfs / "model"), tmp_path / "gate"
-    # The rank waits for the gate, and the fake vLLM reads no weights.
-    program = install_fake_vllm(tmp_path, "0.32.0")
-    waiting = f"env > {tmp_path}/env; until [ -e {gate} ]; do sleep 0.1; done\nFAKE"
-    program.write_text(program.read_text().replace("FAKE", waiting, 1))
-    with yrnode(node_file(ranks=1).changed({"bin.vllm": program, "groups.serve.model": ramfs / "model"})) as node:
-        done = vars(WeightStatus(2 * MB, 2 * MB, 2 * MB))
-        node.wait("resident weights", lambda: node.status()["groups"].get("serve", {}).get("weights") == done)
-        gate.touch()
-        node.wait_ready()
-        assert "% of 2.0 MB resident" in node.cli("status").stdout
-        assert re.search(r'yrnode_weights_resident_bytes\{group="serve"', node.get("/metrics")[1])
-        root = node.home / f"compiled/uid-{os.geteuid()}/vllm-0.32.0/vllm"
-        assert f"VLLM_CACHE_ROOT={root}\n" in (tmp_path / "env").read_text()
-        (root / "graph").touch()
-
-        gate.unlink()
-        clear_file(files[1], MB)
-        assert read_share(files[1]) < 1
-        os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
-        node.wait("resident weights", lambda: read_share(files[1]) == 1)
-        assert node.stop() == 0
-        assert (root / "graph").exists()

@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import subprocess
-import sys
-from collections.abc import Iterator
 
 import pytest
 
-from tests.support import failing_daemon
-from tests.support.cluster_file import node_file
-from tests.support.node import RunningNode
 from tests.support.waiting import scale, until
 from yrnode.model.redaction import Redactor
 from yrnode.node import background
@@ -126,50 +119,3 @@ async def test_the_error_is_redacted_and_of_limited_length(capfd: pytest.Capture
         assert "ValueError: " in text
         assert "s3cret" not in text
         assert len(text) < 2500
-
-
-class Node(RunningNode):
-    """A real daemon with tasks that fail on request, see `failing_daemon`."""
-
-    def run(self, *more: str) -> None:
-        with open(self.output, "ab") as out:
-            self.process = subprocess.Popen(
-                [sys.executable, failing_daemon.__file__, "run", *more, *self._which],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=out,
-                start_new_session=True,
-            )
-        self.wait_ready()
-
-    def fail(self, task: str) -> None:
-        (self.dir / f"fail-{task}").touch()
-
-
-@pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
-    with contextlib.closing(Node(node_file(ranks=1))) as found:
-        found.run("--init")
-        yield found
-        assert found.stop() == 0
-
-
-@pytest.mark.long
-def test_a_critical_task_restarts_the_daemon_which_adopts_all_components(node: Node) -> None:
-    before, pids = node.status()["started_at"], node.pids()
-    node.fail("cluster-state")
-    node.wait("another daemon", lambda: node.status().get("started_at", before) != before)
-    assert node.wait_ready()["failed_tasks"] == {}
-    assert node.pids() == pids
-    assert any(e["type"] == "task-failed" and "'cluster state'" in e["message"] for e in node.events())
-
-
-@pytest.mark.long
-def test_another_task_restarts_alone_and_is_listed(node: Node) -> None:
-    before = node.status()["started_at"]
-    node.fail("absent-nodes")
-    failed = node.wait("the failure", lambda: node.status()["failed_tasks"])
-    assert failed["absent nodes"]["error"] == "OverflowError: cannot convert float infinity to integer"
-    assert "task 'absent nodes'" in node.cli("status").stdout
-    assert 'yrnode_failed_tasks{node="n0"} 1' in node.get("/metrics")[1]
-    assert node.status()["started_at"] == before

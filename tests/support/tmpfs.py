@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from yrnode.model.units import MB
+
 
 @contextlib.contextmanager
 def mounted(folder: Path, size: str, kind: str = "tmpfs") -> Iterator[Path]:
@@ -37,3 +39,15 @@ def tmpfs(size: str) -> Iterator[Path]:
             yield found
     finally:
         os.rmdir(folder)
+
+
+def fill(folder: Path) -> Path:
+    """Create a file that fills the disk."""
+    path = folder / "filler"
+    with contextlib.suppress(OSError), path.open("wb", buffering=0) as f:
+        while f.write(b"x" * MB):
+            pass
+    with contextlib.suppress(OSError), path.open("ab", buffering=0) as f:
+        while f.write(b"x" * 512):
+            pass
+    return path

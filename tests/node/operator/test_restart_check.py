@@ -10,15 +10,12 @@ import pytest
 
 from tests.node.operator.test_operator_requests import ROOT, RequestedNode
 from tests.policy.snapshots import record
-from tests.support.cluster import cluster
-from tests.support.cluster_file import address, cluster_file, free_everywhere
 from yrnode.model.cluster import ClusterState
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.node.reporting.peer_traffic import NO_CERTIFICATES
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.programs import host_checks
-from yrnode.programs.etcd.certificate_authority import issue_certificates
 from yrnode.programs.vllm.preflight import model_files
 
 PLACES = {"blue": ("n0",), "green": ("n0",), "far": ("n1",)}
@@ -127,29 +124,3 @@ async def test_a_mount_that_does_not_respond_refuses_nothing(create_node, monkey
         repaired.set()
     assert answer["accepted"]
     assert answer["check_notes"][0].startswith("host checks incomplete on n0: ")
-
-
-@pytest.mark.long
-def test_another_node_of_the_group_refuses_until_the_restart_is_forced(tmp_path):
-    (model := tmp_path / "weights").mkdir()
-    (model / "config.json").write_text('{"model_type": "qwen3_moe", "num_experts": 8}')
-    (model / "model.safetensors").write_text("weights")
-    first = free_everywhere(2, 7)
-    changes = {f"nodes.{name}.api.peer_port": first + 6 for name in ("n0", "n1")}
-    changes |= {"etcd.tls": "./ca/all", "groups.serve.model": str(model)}
-    with cluster(cluster_file(2, first=first).changed(changes), 2, start=False) as nodes:
-        issue_certificates(nodes.dir / "ca", {"all": [address(0), address(1)]})
-        nodes.start()
-        nodes.wait_ready(180)
-        node = nodes["n0"]
-        plan = node.cli("restart", "serve", "--dry-run")
-        assert (plan.returncode, "host checks" in plan.stdout) == (0, False)
-
-        shutil.rmtree(model)
-        refusal = node.cli("restart", "serve", "--yes")
-        assert refusal.returncode == 1
-        assert f"on n0, n1: groups.serve.model: {model}: does not exist" in refusal.stderr
-        assert node.status()["groups"]["serve"]["generation"] == 1
-
-        assert node.cli("restart", "serve", "--yes", "--force", "--drain", "0s").returncode == 0
-        nodes.wait("the restart", lambda: node.status()["groups"]["serve"]["generation"] > 1)

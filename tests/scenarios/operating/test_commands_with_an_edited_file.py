@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterator
@@ -11,8 +12,10 @@ import pytest
 from tests.cli.test_cli_collect import read_archive
 from tests.support.cluster_file import node_file
 from tests.support.commands import call_yrnode
+from tests.support.netns import Namespace, require_namespaces
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import change_file, edit_file, run_command
+from tests.support.shared_stack import shared_stack
 
 pytestmark = pytest.mark.long
 SECRET = "hush-of-revision-1"
@@ -26,10 +29,18 @@ EDITS = {
 }
 
 
-@pytest.fixture(scope="module")
+@shared_stack
 def pending_node() -> Iterator[RunningNode]:
-    """Runs two ranks of revision 1. Revision 2 has one rank, another model name, and no API key."""
-    with yrnode(node_file(args={"api-key": SECRET}), ready=True) as node:
+    """Runs two ranks of revision 1. Revision 2 has one rank, another model name, and no API key.
+
+    It has a network of its own, so that a command that follows the edited address reaches no other host.
+    """
+    require_namespaces()
+    file = node_file(args={"api-key": SECRET})
+    with contextlib.closing(Namespace()) as network, network.entered(), yrnode(file, start=False) as node:
+        network.run("ip", "link", "set", "lo", "up")
+        node.start()
+        node.wait_ready()
         change_file(node, {"groups.serve.ranks.n0": 1, "groups.serve.args": {"served-model-name": "other"}})
         run_command(node, "apply")
         with (node.dir / "log/rank-serve-1.log").open("a") as log:
@@ -81,26 +92,25 @@ def test_a_node_that_the_file_lacks_gets_certificates_but_is_not_printed(node: R
     assert (node.config.parent / "ca/n0/certs/node.crt").exists()
 
 
-@pytest.mark.parametrize("edit", EDITS)
-def test_without_a_daemon_running_components_are_no_leftovers(node: RunningNode, edit: str) -> None:
-    """From here on, no daemon runs."""
+def test_without_a_daemon_running_components_are_no_leftovers(node: RunningNode) -> None:
+    text = node.config.read_text()
     node.kill()
-    EDITS[edit](node)
-    assert list_process_statuses(node) == ["in use"] * 3
+    for name, edit in EDITS.items():
+        edit(node)
+        assert list_process_statuses(node) == ["in use"] * 3, name
+        node.config.write_text(text)
 
-
-def test_components_of_an_unreadable_revision_are_no_leftovers(node: RunningNode) -> None:
-    node.kill()
     saved = next(node.home.glob("revisions/1-*.json"))
     moved = saved.rename(node.dir / "moved")
-    try:
-        assert list_process_statuses(node) == ["in use"] * 3
-    finally:
-        moved.rename(saved)
+    assert list_process_statuses(node) == ["in use"] * 3, "their revision is unreadable"
+    moved.rename(saved)
+    node.start()
+    node.wait_ready()
 
 
-def test_secrets_of_earlier_revisions_are_redacted(node: RunningNode) -> None:
+def test_secrets_of_earlier_revisions_are_redacted(pending_node: RunningNode, current_stack) -> None:
     """No process and no cluster file has the secret any more."""
+    node = pending_node
     node.kill()
     node.start()
     node.wait_ready()
@@ -112,3 +122,4 @@ def test_secrets_of_earlier_revisions_are_redacted(node: RunningNode) -> None:
     assert [name for name, text in files.items() if SECRET in text] == []
     assert sorted(re.findall(r"revisions/(\d)-", " ".join(files))) == ["1", "2"]
     assert "a line with *** in it" in files["log/rank-serve-1.log"]
+    current_stack.close()
