@@ -12,13 +12,13 @@ import pytest
 from tests.interface.described_json import list_violations
 from tests.interface.real_answers import SocketConnection
 from tests.relay.test_guarded_node import COMPLETION, post, wait_until_serving, write_key
-from tests.relay.test_restarts import have_ended, list_relay_processes
 from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.etcd import ETCDCTL
 from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import etcd_url
 from tests.support.node import read_existing
+from tests.support.relay_processes import have_ended, list_relay_processes
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.routed_node import connect_stages, running, split, two_replicas
 from tests.support.steady_client import SteadyClient
@@ -256,7 +256,7 @@ def test_a_single_node_keeps_its_revocations_through_faults_of_its_files(tmp_pat
     "create_file",
     [
         two_replicas,
-        split,
+        pytest.param(split, marks=pytest.mark.release),
         lambda: connect_stages(split(kind="relay")).changed(
             {"groups.p.args.api-key": "of-p", "groups.d.args.api-key": "of-d"}
         ),

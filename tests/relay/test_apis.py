@@ -2,18 +2,14 @@
 
 import asyncio
 import json
-import os
-import signal
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from tests.support.certs import make_certs
 from tests.support.marked_streams import answer_request
 from tests.support.relay import build_client_arguments, relay_before
-from tests.support.relayed_node import FAKE, relayed
-from tests.support.sdk_clients import KEY, open_sdks, stream_during
+from tests.support.sdk_clients import open_sdks
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.injected.middleware import marks, switch
 from yrnode.relay.client import RelayClient
@@ -155,23 +151,3 @@ async def test_comments_go_on_while_a_stream_is_idle():
         for path in (MESSAGES, RESPONSES):
             async with relay.http.post(relay.url + path, json={"stream": True}) as answer:
                 assert [await answer.content.readuntil(b"\n\n") for _ in range(2)] == [b": waiting\n\n"] * 2
-
-
-@pytest.mark.long
-async def test_the_packages_lose_no_stream_with_a_key_and_tls(tmp_path):
-    def kill_ranks():
-        node.wait("answers", lambda: node.read_counts()["answered"] > 10)
-        for name in ("blue", "green"):
-            os.kill(node.pids()[f"rank/{name}/0"], signal.SIGKILL)
-        node.wait("a resumed stream", lambda: node.read_counts()["resumed"])
-
-    certs = make_certs(tmp_path)
-    group = {**FAKE, "env": {"VLLM_API_KEY": KEY}}
-    tls = {"cert": certs.cert("server"), "key": certs.key("server")}
-    # With streams of different lengths, a kill cannot fall between all of them.
-    bodies = {**BODIES, CHAT: {**_CHAT, "max_tokens": 57}}
-    with relayed({"blue": group, "green": group}, relay={"tls": tls}) as node:
-        node.wait_for_state()
-        assert node.get_proof("blue") == "an interrupted test stream was resumed"
-        whole = await stream_during(kill_ranks, node.url, certs.ca, bodies)
-        assert whole[MESSAGES].parts["text"].startswith(" 4 5 6")

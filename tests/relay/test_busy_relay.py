@@ -9,6 +9,7 @@ import ssl
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from aiohttp import web
 
@@ -113,6 +114,20 @@ async def test_handshakes_excuse_a_late_report_only_of_their_own_process(fault, 
         if not fault:
             # The late reports still arrive.
             await until(lambda: link.state.relay_usage)
+
+
+@pytest.mark.long
+async def test_a_stopping_relay_kills_its_frozen_process(monkeypatch):
+    script = "import sys, yrnode.relay.__main__ as m; m.HUNG_S = 2; sys.exit(m.main(m._read_settings()))"
+    command = [sys.executable, "-c", script]
+    monkeypatch.setattr(relay_support, "build_command", lambda settings: [*command, build_command(settings)[-1]])
+    async with relay_before(answer_never) as relay:
+        await relay.publish()
+        [frozen] = psutil.Process(relay.process.pid).children()
+        frozen.suspend()
+        relay.process.terminate()
+        await until(lambda: relay.process.poll() == 0)
+        assert not frozen.is_running()
 
 
 @pytest.mark.asyncio

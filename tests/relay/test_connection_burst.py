@@ -1,4 +1,7 @@
-"""A burst of new TLS connections restarts nothing and loses no stream. With `-s`, the test prints its figures."""
+"""A burst of new TLS connections restarts nothing and loses no stream. With `-s`, the test prints its figures.
+
+It repeats the slow handshakes of test_busy_relay.py with thousands of connections.
+"""
 
 import asyncio
 import contextlib
@@ -19,7 +22,7 @@ from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import relayed
 from tests.support.waiting import scale, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.release, pytest.mark.asyncio]
 CONNECTIONS = 3000
 STREAMS = 100
 QUOTA_PERIOD_S = 0.1

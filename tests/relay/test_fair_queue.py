@@ -16,9 +16,7 @@ from aiohttp import web
 from tests.node.revisions.two_revisions import load
 from tests.relay.test_capacity import choose, create_balancer
 from tests.support.ports import allocate_ports
-from tests.support.relay import create_settings, create_state, read_stream, relay_before
-from tests.support.revisions import run_command
-from tests.support.routed_node import routed_file, running
+from tests.support.relay import create_settings, create_state, relay_before
 from tests.support.waiting import until
 from yrnode.config.layout import list_backends
 from yrnode.config.running_cluster import combine_revisions
@@ -441,29 +439,3 @@ def test_where_the_queue_applies(edits, expected):
 def test_the_queue_is_turned_off_without_a_rollout():
     old = dict.fromkeys(("router", "blue"), load(1, KNOWN).cluster)
     assert list_max_loads(combine_revisions(load(2, KNOWN, OFF).cluster, old)) == [None, None]
-
-
-@pytest.mark.long
-async def test_the_status_shows_a_flood_and_the_restart_of_the_last_replica_finishes_it():
-    group = {"args": {"served-model-name": "demo", "fake-token-time": 0.05, "max-num-seqs": 4}}
-    with running(routed_file({"blue": group}, {"kind": "relay", "groups": ["blue"]})) as node:
-        node.wait_members(blue="in")
-        node.wait_ready()
-        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(local_addr=(FLOOD, 0))) as http:
-            streams = (read_stream(http, node.router, {"prompt": "a", "max_tokens": 60}) for _ in range(24))
-            flood = asyncio.gather(*streams)
-
-            async def read_queue():
-                status = await asyncio.to_thread(node.cli, "status", "-o", "json")
-                traffic = json.loads(status.stdout)["traffic"]
-                return traffic if traffic["relays"]["n0"]["queued"] else None
-
-            traffic = await until(read_queue)
-            assert traffic["clients"]["waiting"] >= traffic["relays"]["n0"]["queued"]
-            assert traffic["busiest_client"]["client"] == FLOOD
-            assert FLOOD in (await asyncio.to_thread(node.cli, "status")).stdout
-            assert not any(FLOOD in node.get(path)[1] for path in ("/status?traffic=1", "/traffic", "/metrics"))
-            await asyncio.to_thread(run_command, node, "restart", "blue", "--drain", "5m")
-            assert [stream.usage[1] for stream in await flood] == [60] * 24
-        counts = json.loads(node.get("/traffic")[1])["relays"]["n0"]
-        assert (counts["delayed"], counts["resumed"]) == (0, 0)

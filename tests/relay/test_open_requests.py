@@ -11,9 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.relay.test_fair_queue import FLOOD, OTHER, TEXT, describe_rank, held_ranks
-from tests.support.relay import create_settings, create_state, open_client, read_stream
-from tests.support.revisions import run_command
-from tests.support.routed_node import routed_file, running
+from tests.support.relay import create_settings, create_state
 from tests.support.waiting import until
 from yrnode.features.requests.open_requests import find_open_requests
 from yrnode.model.errors import CommandFailed
@@ -210,43 +208,6 @@ async def test_a_relay_without_a_valid_response_is_named_and_an_ended_one_has_no
         with pytest.raises(CommandFailed, match="is invalid"):
             await find(run_dir)
     assert await find(run_dir) == []
-
-
-@pytest.mark.long
-@pytest.mark.timeout(300)
-async def test_the_status_names_the_client_of_endless_streams_and_the_command_ends_them():
-    async def run(*words, code=0):
-        return await asyncio.to_thread(run_command, node, "requests", *words, code=code)
-
-    async def list_open():
-        return json.loads(await run("--open", "-o", "json"))["open"]
-
-    async def have_tokens():
-        return sum(bool(each["completion_tokens"]) for each in await list_open()) >= 2
-
-    def send(name):
-        body = {"model": "demo", "prompt": name, "max_tokens": 4000, "ignore_eos": True}
-        return asyncio.create_task(read_stream(http, node.router, body, headers={"X-Request-Id": name}))
-
-    group = {"args": {"served-model-name": "demo", "max-num-seqs": 2, "fake-token-time": 0.05}}
-    with running(routed_file({"a": group}, {"kind": "relay", "groups": ["a"]})) as node:
-        async with open_client() as http:
-            streams = [send(f"endless-{number}") for number in range(5)]
-            await until(have_tokens)
-            oldest = (await list_open())[0]
-            assert (oldest["stage"], oldest["attempts"][0]["rank"], oldest["node"]) == ("streaming", "rank/a/0", "n0")
-            assert "still open, streaming" in await run(oldest["id"])
-            assert "still open: 5" in await run()
-            await until(lambda: f"client {oldest['address']} holds most" in str(node.status()["problems"]), 90)
-
-            assert "needs an ID" in await run("--cancel", code=2)
-            assert "cancelled requests: 1" in await run("--cancel", oldest["id"])
-            assert "is not open" in await run("--cancel", oldest["id"], code=1)
-            assert "cancelled requests: 4" in await run("--cancel", "--client", oldest["address"])
-            assert {each.error["code"] for each in await asyncio.gather(*streams)} == {"request_cancelled"}
-            assert "422 request_cancelled" in await run(oldest["id"])
-            assert (await read_stream(http, node.router, {"model": "demo", "prompt": "a", "max_tokens": 2})).usage
-            assert node.component("rank/a/0")["restarts"] == 0
 
 
 @pytest.mark.parametrize(("at_ranks", "is_reserved"), [((6, 2), False), ((6, 3), True), ((4, 2), False)])

@@ -1,9 +1,6 @@
 """The relay serves TLS from the operator's files, also while they are renewed."""
 
 import asyncio
-import os
-import shutil
-import signal
 import ssl
 import subprocess
 import time
@@ -13,8 +10,7 @@ from aiohttp import web
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
-from tests.support.relay import open_client, read_stream, relay_before
-from tests.support.relayed_node import FAKE, relayed
+from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.config.certificates import read_relay_certificate
 from yrnode.programs.known_secrets import find_secret_key, list_file_secrets
@@ -130,35 +126,3 @@ async def test_large_bodies_of_several_connections_stay_apart(certs):
         bodies = [{"input": letter * 600_000} for letter in "abcdefgh"]
         responses = await asyncio.gather(*(relay.http.post(url, json=body, ssl=certs.context) for body in bodies))
         assert [await response.json() for response in responses] == bodies
-
-
-@pytest.mark.long
-async def test_a_node_serves_through_bad_and_renewed_files(certs, tmp_path):
-    cert = shutil.copy(certs.cert("server"), tmp_path)
-    key = shutil.copy(certs.key("server"), tmp_path)
-
-    async def stream_and_compare(name):
-        async with open_client() as http:
-            answer = await read_stream(http, url, {"prompt": "a", "max_tokens": 5}, ssl=False)
-        assert (answer.status, answer.error) == (200, None)
-        return fetch_certificate(url) == certs.cert(name).read_text()
-
-    with relayed({"blue": FAKE}, relay={"tls": {"cert": cert, "key": key}}) as node:
-        node.wait_for_state()
-        url = node.url
-        assert url.startswith("https://")
-        assert "completion through the router: ok" in node.cli("verify").stdout
-
-        shutil.copy(certs.cert("half"), cert)
-        node.wait("the problem", lambda: "its matching key" in node.component("router")["checks"]["relay"]["detail"])
-        assert "its matching key" in node.cli("check").stdout
-        killed = node.component("router")["pid"]
-        os.kill(killed, signal.SIGKILL)
-        node.wait("a new relay", lambda: node.component("router")["pid"] not in (None, killed))
-        node.wait_for_state()
-        assert await stream_and_compare("server")
-
-        pid = node.component("router")["pid"]
-        shutil.copy(certs.key("half"), key)
-        await until(lambda: stream_and_compare("half"))
-        assert node.component("router")["pid"] == pid

@@ -15,7 +15,8 @@ from yrnode.injected.middleware import marks
 from yrnode.relay.backoff import MAX_INTERVAL_S, RequestBackoff
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import MAX_BURST
-from yrnode.relay.retry_policy import TRANSFER_OUTAGE_S
+
+TRANSFER_OUTAGE_S = 5.0
 
 
 async def test_a_request_passes_prefill_again_until_the_transfer_works(stages):  # noqa: F811
@@ -55,7 +56,7 @@ def test_further_pairs_of_ranks_do_not_shorten_the_backoff():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120)
+@pytest.mark.windows({"yrnode.relay.retry_policy.TRANSFER_OUTAGE_S": TRANSFER_OUTAGE_S})
 async def test_a_lasting_outage_ends_with_an_error_that_names_the_transfer():
     attempts = []
 

@@ -17,6 +17,7 @@ from aiohttp import web
 
 from tests.support.ports import allocate_ports
 from tests.support.waiting import until
+from tests.support.windows import add_windows
 from yrnode.config.relay import Relay
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
@@ -174,7 +175,13 @@ async def relay_before(handler, log=None, **changes):
         settings = create_settings(run_dir=directory, **{"router_url": url, **changes})
         log = log or Path(directory, "relay.log")
         with log.open("ab") as output:
-            process = subprocess.Popen(build_command(settings), stdout=output, stderr=output, start_new_session=True)
+            process = subprocess.Popen(
+                build_command(settings),
+                stdout=output,
+                stderr=output,
+                env=add_windows(os.environ),
+                start_new_session=True,
+            )
         try:
             await until(lambda: all(map(accepts_connections, settings.list_sockets())))
             async with open_client() as http:
