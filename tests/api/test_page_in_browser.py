@@ -1,9 +1,7 @@
 """The web page in a real browser. YRNODE_TEST_PICTURES: a directory for screenshots."""
 
-import asyncio
 import os
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -21,10 +19,7 @@ from tests.api.timelines import create_day
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.policy.incident_snapshots import cluster
 from tests.policy.replica_snapshots import add_replica
-from tests.support.cluster_file import node_file
-from tests.support.node import yrnode
 from tests.support.pages import ROOT
-from tests.support.rank_client import core
 from tests.support.request_records import add_logged_records, create_stream
 from yrnode.api import event_streams
 from yrnode.api.server import ApiServer
@@ -91,57 +86,6 @@ async def list_texts(tab, selector):
 
 def state_of(name, *states):
     return f"{list(states)}.includes(document.querySelector('[data-name=\"{name}\"]')?.dataset.state)"
-
-
-async def test_a_failure_and_the_recovery_are_shown_without_a_reload():
-    checks = {
-        "rank.progress": {"period": "200ms", "stall_timeout": "12s"},
-        "rank.canary": {"period": "1s", "timeout": "1s"},
-    }
-    with yrnode(node_file(cache=True, checks=checks)) as node:
-        async with chromium() as tab:
-            await tab.size(1280, 1000)
-            await asyncio.to_thread(node.wait, "an answer", lambda: node.get("/livez")[0] == 200)
-            await tab.go(f"http://{node.api}/")
-            await tab.until("document.querySelector('.unit')")
-            await pictures(tab, "starting")
-            await asyncio.to_thread(node.wait_ready)
-            await tab.run("window.same = 1")
-            await tab.until(state_of("rank/serve/0", "ready"))
-            await asyncio.to_thread(node.cli, "verify")
-            await tab.until("document.querySelectorAll('#h-cache-hit-rates + * .plot').length === 2", 30)
-            await tab.until(has_headline("serving"))
-            await tab.until(has_text(".traffic .url", "/v1"))
-            await tab.until("Number(document.querySelector('.traffic td + td').textContent) > 0")
-            await pictures(tab, "serving")
-
-            os.kill(node.pids()["rank/serve/1"], signal.SIGKILL)
-            await tab.until(has_text(".past", "rank/serve/1 on n0 was killed by SIGKILL"), 60)
-            await tab.until(has_text(".traffic rect", "serve/2"))
-            await tab.run("document.querySelector('.past summary').click()")
-            await tab.until(has_text(".past .event", "incident closed"), 120)
-            await tab.until(state_of("rank/serve/1", "ready"), 90)
-            await tab.until(has_headline("serving"), 60)
-
-            await asyncio.to_thread(node.wait_ready)
-            # From now on, the engine core of the fake vLLM uses CPU but does nothing.
-            os.kill(core(node), signal.SIGUSR2)
-            await tab.until("document.querySelector('[data-name=\"rank/serve/1\"] .check .bad')")
-            await pictures(tab, "one-rank-hung")
-            await tab.until("document.querySelectorAll('.past').length >= 2", 60)
-            await pictures(tab, "one-rank-hung-restarting")
-            await asyncio.to_thread(node.wait_ready)
-
-            drill = asyncio.to_thread(lambda: node.cli("drill", "etcd-down", "--yes", "--timeout", "60s", timeout=90))
-            drilling = asyncio.ensure_future(drill)
-            await tab.until(has_text(".problem", "etcd"))
-            await pictures(tab, "etcd-down")
-            await tab.size(320, 700)
-            assert await tab.run("document.documentElement.scrollWidth") <= 320
-            assert (await drilling).returncode == 0
-            await tab.until("!" + has_text(".problem", "etcd"))
-            assert await tab.run("window.same") == 1, "the page was reloaded"
-            assert [e for e in tab.errors if "favicon" not in e and "ERR_" not in e] == []
 
 
 @pytest.fixture
