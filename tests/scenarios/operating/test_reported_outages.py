@@ -1,4 +1,4 @@
-"""Machines are powered off, and every node reports the outages that a client has had.
+"""Machines are powered off, and every node reports the outages that a client has had. A chat gets each change once.
 
 n0: the only etcd member, and the replica blue
 n1: the only router, so it records the history
@@ -7,6 +7,7 @@ n2: the replica green
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 import threading
@@ -15,7 +16,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from http.client import HTTPConnection, HTTPException
-from itertools import groupby
+from itertools import groupby, pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,8 +27,11 @@ from tests.support import netns
 from tests.support.cluster_file import NO_PROBES, fake_group
 from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 from tests.support.waiting import scale
+from tests.support.webhook_receiver import Arrival, WebhookReceiver
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+CHAT = "10.77.0.100"
+DEADLINE_S = 240
 PERIOD_S = 0.25
 TIMEOUT_S = 3.0
 CHANGES = {
@@ -74,15 +79,37 @@ class Client(threading.Thread):
 
 
 @pytest.fixture
-def site() -> Iterator[Machines]:
-    machines = Machines(Settings(changes=CHANGES, checks=NO_PROBES))
-    yield machines
-    machines.close()
+def site(tmp_path: Path) -> Iterator[Machines]:
+    receivers = {"json": {"kind": "json", **{f"{k}_file": str(tmp_path / f"json.{k}") for k in ("url", "secret")}}}
+    settings = Settings(changes={**CHANGES, "notify.receivers": receivers}, checks=NO_PROBES)
+    with contextlib.closing(Machines(settings)) as machines:
+        yield machines
+
+
+@pytest.fixture
+def chat(site: Machines, tmp_path: Path) -> Iterator[WebhookReceiver]:
+    with site.switch.add_host("chat", CHAT).entered():
+        chat = WebhookReceiver(CHAT)
+    with chat:
+        chat.build_settings(tmp_path)
+        yield chat
+        print_timeline(site, chat)
+
+
+def print_timeline(site: Machines, chat: WebhookReceiver) -> None:
+    lines = [(arrival.at, arrival.text) for arrival in chat.arrivals]
+    for name in NODES:
+        events = json.loads(site[name].get("/events?since=0")[1] or "[]")
+        shown = (event for event in events if event["type"] in ("headline-changed", "notification-failed"))
+        lines += [(event["at"], f"{name} {event['type']}: {event['message']}") for event in shown]
+    print(*(f"{at:.1f} {text}" for at, text in sorted(lines)), sep="\n")
 
 
 def wait_for_state(site: Machines, state: str, *nodes: str) -> None:
     site.wait(
-        state, lambda: all(site[n].status().get("service", {}).get("state") == state for n in nodes or NODES), 240
+        state,
+        lambda: all(site[n].status().get("service", {}).get("state") == state for n in nodes or NODES),
+        DEADLINE_S,
     )
 
 
@@ -97,10 +124,19 @@ def wait_for_interval(site: Machines, node: str, state: str) -> None:
         last = read_report(site, node)["intervals"][-1:]
         return any(interval["state"] == state and interval["duration_s"] > 10 for interval in last)
 
-    site.wait(f"{state} on {node}", has_lasted, 240)
+    site.wait(f"{state} on {node}", has_lasted, DEADLINE_S)
 
 
-def cause_faults(site: Machines) -> None:
+def wait_for_message(site: Machines, chat: WebhookReceiver, **fields: object) -> Arrival:
+    """Wait until the last message has these fields."""
+
+    def find_message() -> Arrival | None:
+        return next((m for m in chat.list_messages()[-1:] if fields.items() <= m.body.items()), None)
+
+    return site.wait(f"message with {fields}", find_message, DEADLINE_S)
+
+
+def lose_the_router_with_its_disk(site: Machines) -> None:
     wait_for_interval(site, "n1", "serving")
     site.power_off("n1")
     wait_for_interval(site, "n2", "not-serving")
@@ -108,32 +144,70 @@ def cause_faults(site: Machines) -> None:
     site.power_on("n1")
     wait_for_state(site, "serving")
 
+
+def stop_all_while_only_n0_reaches_the_chat(site: Machines, chat: WebhookReceiver) -> None:
+    """So n0 becomes the sender."""
+    for name in NODES[1:]:
+        site.switch.nodes[name].run("ip", "route", "add", "unreachable", CHAT)
     site.run("n2", "stop", "all")
     wait_for_state(site, "stopped")
+    wait_for_message(site, chat, state="stopped", node="n0")
     site.run("n2", "start", "all")
     wait_for_state(site, "serving")
+    over = wait_for_message(site, chat, over=True)
 
+    def has_record(name: str) -> bool:
+        """A sender that dies before it has passed on the receiver's answer causes a repetition."""
+        receivers = json.loads(site[name].cli("notify", "-o", "json").stdout or "{}").get("receivers", {})
+        return (receivers.get("json", {}).get("accepted_at") or 0.0) >= over.at - 0.001
+
+    for name in NODES[1:]:
+        site.switch.nodes[name].run("ip", "route", "del", "unreachable", CHAT)
+    site.wait("the record on the other nodes", lambda: all(map(has_record, NODES[1:])), DEADLINE_S)
+
+
+def lose_the_sender_with_etcd_and_then_the_last_replica(site: Machines, chat: WebhookReceiver) -> None:
+    earlier_count = len(chat.arrivals)
     site.power_off("n0")
     wait_for_interval(site, "n1", "reduced")
+    message = site.wait("a message", lambda: chat.arrivals[earlier_count:], DEADLINE_S)[0]
+    assert message.body["state"] in ("unknown", "not-serving")
+    assert "etcd" in message.text
     site["n2"].send_signal("rank/green/0")
     wait_for_interval(site, "n1", "not-serving")
     site.power_on("n0")
     wait_for_state(site, "serving")
 
 
-def test_every_node_reports_the_outages_of_the_client(site: Machines) -> None:
+def assert_continuous(messages: list[Arrival]) -> None:
+    """Each sender has had the record of the previous message. A busy host may cause further, true messages."""
+    for earlier, later in pairwise(messages):
+        assert later.body["previous_state"] == earlier.body["state"]
+        assert ("action needed" in later.text.splitlines()[1]) == earlier.body["action_needed"]
+        assert (
+            later.body["action_needed"]
+            or earlier.body["action_needed"]
+            or later.body["state"] != earlier.body["state"]
+        )
+
+
+def test_every_node_reports_the_outages_and_the_chat_gets_each_change_once(
+    site: Machines, chat: WebhookReceiver
+) -> None:
     wait_for_state(site, "serving")
+    assert chat.arrivals == []
     preview = site["n1"].cli("drain", "--dry-run").stdout
-    print(preview, site["n1"].cli("status").stdout)
     assert "switching n1 off is an OUTAGE: there is no other router" in preview
     client = Client(site.switch.add_host("client", netns.address(9)))
     client.start()
     try:
-        cause_faults(site)
+        lose_the_router_with_its_disk(site)
+        stop_all_while_only_n0_reaches_the_chat(site, chat)
+        lose_the_sender_with_etcd_and_then_the_last_replica(site, chat)
     finally:
         client.ended.set()
         client.join()
-        print(*(site[node].cli("availability").stdout for node in NODES), sep="\n")
+        print(site["n2"].cli("availability").stdout)
     until = time.time()
 
     def read_equal_reports() -> dict[str, Any] | None:
@@ -160,3 +234,8 @@ def test_every_node_reports_the_outages_of_the_client(site: Machines) -> None:
             sent_at < end and not is_answered for sent_at, is_answered in client.results if sent_at > began - 1
         )
     assert [event for event in site["n2"].find_events("headline-changed") if event["message"].startswith("STOPPED")]
+
+    wait_for_message(site, chat, over=True)
+    assert any(message.body["action_needed"] for message in chat.arrivals)
+    assert_continuous(chat.arrivals)
+    assert chat.list_violations() == []
