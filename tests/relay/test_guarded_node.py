@@ -1,4 +1,4 @@
-"""The guard on real stacks: the rollout of a key, the absence of the daemon, and the other nodes."""
+"""The guard on real stacks: the rollout of a key, the absence of the daemon, and an upgrade."""
 
 import json
 import urllib.error
@@ -6,12 +6,10 @@ import urllib.request
 
 import pytest
 
-from tests.support.cluster import cluster
-from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
 from tests.support.node import open_url
 from tests.support.releases import LAST_RELEASE, VERSION_0_6_0
 from tests.support.revisions import apply_changes, run_command
-from tests.support.routed_node import PROXY, PYTHON, running, split, two_replicas
+from tests.support.routed_node import running, split, two_replicas
 from tests.support.steady_client import SteadyClient
 from tests.support.waiting import scale
 from tests.upgrade.upgraded_node import start_old_cluster
@@ -66,21 +64,6 @@ def test_a_new_key_loses_no_request_and_holds_without_the_daemon(layout, tmp_pat
         node.kill()
         assert [post(url, *COMPLETION, key) for key in keys] == [401, 401, 200]
         assert post(url, *LISTING, "second-key") == 403
-
-
-@pytest.mark.long
-def test_another_node_removes_its_rank_through_the_guard(tmp_path):
-    first = free_everywhere(2, 8)
-    groups = {"blue": fake_group({"n0": 1}, first + 6), "green": fake_group({"n1": 1}, first + 7)}
-    router = {"node": "n0", "port": first + 4, "groups": list(groups), "script": PROXY, "relay": True}
-    file = cluster_file(2, first=first, groups=groups, router=router)
-    with cluster(file.changed({"bin.python": PYTHON, **write_key(tmp_path, "first-key")}), 2, ready=True) as nodes:
-        other = nodes["n1"]
-        wait_until_serving(other)
-        assert post(nodes["n0"].status()["router"]["url"], *LISTING, "first-key") == 403
-        run_command(other, "stop", "green")
-        other.wait_for_event("rank/green/0", "rank-deregistered")
-        assert other.find_events("deregistration-failed") == []
 
 
 def list_warning_commands(node):

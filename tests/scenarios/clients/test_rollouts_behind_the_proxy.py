@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from tests.node.revisions.blue_green import GROUPS, BlueGreen, in_both_groups
+from tests.scenarios.clients.blue_green import GROUPS, BlueGreen, in_both_groups
 from tests.support.cluster_file import REMOVED, fake_group
 from tests.support.node import RunningNode
 from tests.support.rank_client import ask
