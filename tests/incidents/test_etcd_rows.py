@@ -9,6 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.incidents.lab import DECODE, WORKERS, Incident, ObservedMachines, Problem, row
@@ -168,14 +169,27 @@ def test_read_only_data(lab: ObservedMachines) -> None:
 
 @row("the data is damaged")
 def test_damaged_data(lab: ObservedMachines, alerts: Prometheus) -> None:
-    data = lab["n0"].home / "etcd"
+    data, etcd = lab["n0"].home / "etcd", lab["n0"].component("etcd")
+
+    def read_snapshots() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in data.rglob("*.snap")}
+
     lab.wait("a snapshot", lambda: list(data.rglob("*.snap")))
+    # Otherwise a write of a daemon could cause another snapshot.
+    lab["n0"].send_signal("etcd", signal.SIGSTOP)
+    lab.wait("a frozen etcd", lambda: psutil.Process(etcd["pid"]).status() == psutil.STATUS_STOPPED)
+    snapshots = read_snapshots()
     (data / "member/snap/db").unlink()
     lab["n0"].send_signal("etcd")
     lab.wait("the last attempt", lambda: lab["n0"].component("etcd")["state"] == "failed")
     expect_outage(lab, Incident("killed", ETCD, ETCD, "data-corrupted on n0", action_needed=True, text=str(data)))
     alerts.wait("YrnodeComponentFailed", component="etcd", reason="data-corrupted")
     alerts.wait("YrnodeNodeNotReady", node="n0")
+    failed = lab["n0"].component("etcd")
+    assert (failed["state"], failed["generation"]) == ("failed", etcd["generation"] + 3)
+    assert all(part in failed["reason"] for part in ("snapshot", str(data), "yrnode restart etcd"))
+    assert read_snapshots() == snapshots
+    assert [path for path in data.parent.glob("etcd*") if path.is_dir()] == [data]
     data.rename(data.with_name("damaged"))
     lab.run_advice("n0", "yrnode restart")
     lab.wait("the report", lambda: any(lab[name].find_events("etcd-data-lost") for name in NODES))

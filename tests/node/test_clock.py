@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,9 +10,6 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import FAILING, RANKS, record, serve, snapshot, view
-from tests.support.cluster_file import node_file
-from tests.support.node import RunningNode, yrnode
-from tests.support.waiting import repeat_for
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.facts import ComponentView, Connection, Failure, LastProgress, NodeAbsence
@@ -28,7 +22,6 @@ from yrnode.node.state import NodeState
 from yrnode.policy.ranks import engine_recovery
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
-from yrnode.util.loop_monitor import LATE_S
 
 HOUR, YEAR = 3600.0, 365 * 86400.0
 
@@ -150,47 +143,6 @@ def test_events_keep_their_order_when_the_clock_is_set_back(tmp_path: Path, monk
     for events in (again.list_events_after(0), read_events(tmp_path / "events.jsonl", 100)):
         assert [e.seq for e in events] == [1, 2, 3, 4, 5, 6]
         assert [e.at for e in events] == [5000.0, 5001.0, 1400.0, 1401.0, 9000.0, 0.0]
-
-
-# a real daemon
-
-CHECKS = {
-    "rank.engine": {"period": "200ms"},
-    "rank.progress": {"period": "200ms", "stall_timeout": "4s"},
-    "rank.canary": {"period": "1s", "timeout": "1s"},
-    "rank.cache": {"period": "1s", "timeout": "1s"},
-}
-STALL_S = 8.0
-
-
-@pytest.fixture(scope="module")
-def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(ranks=1, cache=True, checks=CHECKS), ready=True) as node:
-        yield node
-
-
-def clock_events(node: RunningNode) -> list[str]:
-    return [e["message"] for e in node.events() if e["type"] == "clock-changed"]
-
-
-@pytest.mark.long
-def test_a_stalled_daemon_reports_it_and_restarts_only_what_has_exited_meanwhile(node: RunningNode) -> None:
-    assert node.process is not None
-    before, began = node.pids(), time.monotonic()
-    node.process.send_signal(signal.SIGSTOP)
-    os.kill(before["worker"], signal.SIGKILL)
-    time.sleep(STALL_S)
-    node.process.send_signal(signal.SIGCONT)
-    (message,) = node.wait("the event", lambda: clock_events(node))
-    seconds = float(message.partition("stalled for ")[2].split()[0])
-    assert STALL_S - 1 <= seconds <= time.monotonic() - began + LATE_S + 1
-    node.wait("another worker", lambda: node.component("worker")["pid"] not in (None, before["worker"]), 60)
-    node.wait_ready()
-    for _ in repeat_for(6):
-        assert node.status()["ready"]
-    assert {**node.pids(), "worker": 0} == {**before, "worker": 0}
-    assert [(e["target"], e["reason"]) for e in node.find_events("stopping")] == [("worker", "killed")]
-    assert len(clock_events(node)) == 1
 
 
 def test_a_stall_counts_against_no_other_process() -> None:

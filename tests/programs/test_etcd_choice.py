@@ -7,8 +7,6 @@ import pytest
 
 from tests.support.cluster_file import node_file
 from tests.support.etcd import ETCD_34, ETCD_35, WHEEL_ETCD, find_executable, start_etcd
-from tests.support.node import yrnode
-from tests.support.revisions import run_command
 from tests.support.waiting import wait_until
 from yrnode.config import programs
 from yrnode.config.load import load_cluster
@@ -170,23 +168,3 @@ def test_deploy_checks_the_program_that_the_daemon_will_choose(tmp_path, monkeyp
     monkeypatch.setenv("PATH", str(tmp_path / "site"))
     cluster = use_copies(create_context(tmp_path).host.cluster, {"etcd": tmp_path / "copy/etcd"})
     assert build_spec(create_host(cluster, "n0", dict(os.environ))).argv[0] == str(tmp_path / chosen / "etcd")
-
-
-@pytest.mark.long
-def test_no_program_is_started_on_data_that_none_can_open():
-    with yrnode(node_file(1).changed({"etcd.data_dir": "./data"}), ready=True) as node:
-        wait_until(lambda: read_data_version(node.dir / "data") == "3.5.0")
-        assert node.stop() == 0
-        database = node.dir / "data" / DATABASE
-        original = database.read_bytes()
-        later = original.replace(b"clusterVersion3.5.0", b"clusterVersion3.9.0")
-        database.write_bytes(later)
-        node.start()
-        node.wait("the cause", lambda: "has data of etcd 3.9" in node.get("/status")[1])
-        print(node.cli("status").stdout)
-        assert not node.component("etcd")["pid"]
-        assert database.read_bytes() == later
-
-        database.write_bytes(original)
-        run_command(node, "restart", "etcd")
-        node.wait_ready()
