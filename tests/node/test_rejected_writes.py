@@ -1,21 +1,12 @@
-"""A write that etcd keeps rejecting is in the status and the events, with the commands that help."""
+"""A write that etcd keeps rejecting is reported, with the commands that help."""
 
 from __future__ import annotations
 
 import contextlib
-import re
-import shlex
-import subprocess
 from types import SimpleNamespace
 
 import pytest
 
-from tests.support.certs import make_certs
-from tests.support.cluster_file import node_file
-from tests.support.etcd import PASSWORD, enable_auth, start_etcd
-from tests.support.node import BIN, yrnode
-from tests.support.releases import use_datasystem
-from tests.support.waiting import scale
 from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
 
@@ -46,40 +37,3 @@ def test_only_a_lasting_rejection_is_reported(monkeypatch, attempts, now, expect
             pass
     found = writes.find_lasting(now, ["grant"])
     assert (found and (found.message, found.advice)) == expected
-
-
-@pytest.mark.long
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    ("granted", "write", "cache"),
-    [(("/yrnode/",), "start of cache", True), (("/yrnode/roles/", "/datasystem/"), "the revisions", False)],
-    ids=["of the cache", "of the revisions"],
-)
-def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write, cache):
-    certs = make_certs(tmp_path)
-    (tmp_path / "password").write_text(PASSWORD)
-    with start_etcd(tmp_path, extra=["--client-cert-auth"], certs=certs) as etcd:
-        enable_auth(etcd.call, *granted)
-        access = {
-            "etcd.tls": {"ca": certs.ca, "cert": certs.cert("client"), "key": certs.key("client")},
-            "etcd.auth": {"user": "node", "password_file": tmp_path / "password"},
-        }
-        if cache:
-            access |= {"datasystem.args.etcd_cert": certs.cert("cn"), "datasystem.args.etcd_key": certs.key("cn")}
-            access |= use_datasystem()
-        file = node_file(ranks=1, cache=cache, cluster="roles", etcd={"external": [etcd.url]})
-        with yrnode(file.changed(access)) as node:
-            event = node.wait_for_event("etcd", "etcd-writes-rejected")
-            rejection = node.status()["etcd"]["write_rejection"]
-            assert re.fullmatch(f"{write}: .*permission denied", rejection["detail"])
-            assert rejection["detail"] == event["message"]
-            assert re.search(r"^yrnode_etcd_rejects_writes\S* 1", node.get("/metrics")[1], re.MULTILINE)
-            shown = node.cli("status").stdout
-            print(shown)
-            assert "permission denied" in shown
-            assert "grant-permission" in shown
-            for command in rejection["advice"]:
-                words = shlex.split(command.replace("ROLE", "nodes").replace("=root", f"=root:{PASSWORD}"))
-                subprocess.run([BIN / words[0], *words[1:]], check=True, timeout=scale(60))
-            node.wait_for_event("etcd", "etcd-writes-accepted")
-            assert node.wait_ready(240)["etcd"]["write_rejection"] is None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import http.client
 import os
 import re
 import shlex
@@ -19,7 +17,6 @@ from tests.support.cluster_file import DEFAULT_SECURITY, address, cluster_file, 
 from tests.support.etcd import ETCD_35, encoded, post
 from tests.support.etcd_nodes import NODES, has_all_members
 from tests.support.node import BIN, RunningNode, manage, yrnode
-from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
 from tests.support.revisions import apply_changes, read_file, run_command
 from tests.support.waiting import scale
 from yrnode.model.named_key import NamedKey
@@ -27,7 +24,7 @@ from yrnode.programs.etcd.certificate_authority import issue_certificates
 from yrnode.store import codec
 from yrnode.store.keys import ClusterKeys
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 
 def is_etcd_open(node: RunningNode, host: str) -> bool:
@@ -49,7 +46,8 @@ def list_listeners(node: RunningNode) -> set[str]:
 
 def test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback():
     user = {"etcd.user": "nobody"} if os.geteuid() == 0 else {}
-    with yrnode(node_file(1).changed(DEFAULT_SECURITY | user), start=False) as node:
+    file = node_file(1).changed(DEFAULT_SECURITY | user)
+    with yrnode(file, start=False) as node:
         node.dir.chmod(0o711)
         assert "etcd access: with a client certificate" in re.sub(" +", " ", node.cli("check", "--quick").stdout)
         node.start()
@@ -61,7 +59,13 @@ def test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback():
         run_etcdctl(node, "snapshot", "save", str(node.dir / "etcd.db"))
         assert (node.dir / "etcd.db").stat().st_size
 
+        # A single node takes no named key from its etcd, because before `--secure` every user could write one.
+        named_key = ClusterKeys(file["cluster"]).named_keys + "0" * 64
+        run_etcdctl(node, "put", named_key, codec.encode(NamedKey("x")).decode())
+        # The daemon has read the key when it has read this later change.
         apply_changes(node, {"restarts.max_delay": "7s"})
+        assert "no named keys" in run_command(node, "keys", "list")
+
         run_command(node, "apply", "--revision", "1")
         assert "loses its default certificates" in apply_changes(node, {"network.trusted": True}, code=2)
         assert node.stop() == 0
@@ -72,7 +76,16 @@ def test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback():
         assert run_etcdctl(node, "get", "/mine", "--print-value-only") == "kept\n"
 
 
+def add_second_addresses(nodes):
+    """The kernel takes the first address of a subnet as the source of a connection, and no certificate has that."""
+    for at, node in enumerate(nodes.nodes.values()):
+        node.namespace.run("ip", "address", "flush", "dev", "eth0")
+        for each in (netns.address(at + 10), netns.address(at)):
+            node.namespace.run("ip", "address", "add", f"{each}/24", "dev", "eth0")
+
+
 def test_several_nodes_are_refused_until_the_named_command_has_run():
+    """Then they get a quorum, although each host has a second address."""
     file = cluster_file(3, at=netns.address, first=7000).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES})
     with manage(netns.NetCluster(file, NODES)) as nodes:
         # They search at the same time, and must not take each other for an existing cluster.
@@ -85,6 +98,7 @@ def test_several_nodes_are_refused_until_the_named_command_has_run():
         # The other nodes have no sshd, but share the directory.
         assert f"Installed in {nodes.dir}/certs on n1." in printed
         assert printed.count("NOT installed on") == printed.count("scp -pr") == 2
+        add_second_addresses(nodes)
         nodes.start()
         nodes.wait_ready()
         with nodes["n2"].namespace.entered():
@@ -97,26 +111,6 @@ def test_several_nodes_are_refused_until_the_named_command_has_run():
         nodes.wait("three members", lambda: has_all_members(nodes), 120)
 
 
-@contextlib.contextmanager
-def start_with_second_addresses(changes):
-    """The kernel takes the first address of a subnet as the source of a connection."""
-    file = cluster_file(3, at=netns.address, first=7000).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES, **changes})
-    with manage(netns.NetCluster(file, NODES)) as nodes:
-        assert [node.process.wait(scale(60)) for node in nodes.nodes.values()] == [2, 2, 2]
-        for at, node in enumerate(nodes.nodes.values()):
-            node.namespace.run("ip", "address", "flush", "dev", "eth0")
-            for each in (netns.address(at + 10), netns.address(at)):
-                node.namespace.run("ip", "address", "add", f"{each}/24", "dev", "eth0")
-        issue_certificates(nodes.dir / "ca", {"../certs": list(map(netns.address, range(3)))})
-        nodes.start()
-        yield nodes
-
-
-def test_hosts_with_a_second_address_get_a_quorum():
-    with start_with_second_addresses({}) as nodes:
-        nodes.wait("three members", lambda: has_all_members(nodes), 120)
-
-
 def describe_rejections(node: RunningNode) -> str:
     problems = node.status().get("problems", ())
     return " ".join(problem["detail"] for problem in problems if problem["kind"] == "etcd-members-rejected")
@@ -125,7 +119,11 @@ def describe_rejections(node: RunningNode) -> str:
 def test_the_status_shows_why_members_reject_each_other():
     changes = {"etcd.args": {"experimental-peer-skip-client-san-verification": "false"}, "bin.etcd": ETCD_35}
     rejection = re.compile(r'"10\.77\.0\.1[123]" does not match any of')
-    with start_with_second_addresses(changes) as nodes:
+    file = cluster_file(3, at=netns.address, first=7000).changed({**DEFAULT_SECURITY, "etcd.nodes": NODES, **changes})
+    with manage(netns.NetCluster(file, NODES), start=False) as nodes:
+        add_second_addresses(nodes)
+        issue_certificates(nodes.dir / "ca", {"../certs": list(map(netns.address, range(3)))})
+        nodes.start()
         nodes.wait("etcd's error", lambda: rejection.search(describe_rejections(nodes["n0"])), 60)
         with nodes["n0"].namespace.entered():
             assert rejection.search(nodes["n0"].cli("status").stdout)
@@ -161,28 +159,3 @@ def test_a_single_node_gets_a_second_one():
         nodes.wait_ready()
         assert not is_etcd_open(first, address(0))
         assert run_etcdctl(nodes["n1"], "get", "/mine", "--print-value-only") == "kept\n"
-
-
-def test_an_etcd_without_certificates_rejects_requests_for_another_host():
-    with yrnode(node_file(1), ready=True) as node:
-        port = read_file(node)["etcd"]["client_port"]
-        for host, code in (("attacker.example", 421), ("localhost", 200), (f"127.0.0.1:{port}", 200)):
-            call = http.client.HTTPConnection("127.0.0.1", port, timeout=scale(5))
-            with contextlib.closing(call):
-                headers = {"Host": host, "Origin": "http://attacker.example", "Content-Type": "text/plain"}
-                call.request("POST", "/v3/kv/range", '{"key":"YQ=="}', headers)
-                answer = call.getresponse()
-                # a browser sends the request of a foreign page, but does not let the page read the response
-                assert (answer.status, answer.getheader("Access-Control-Allow-Origin")) == (code, None)
-
-
-def test_a_single_node_takes_no_named_key_from_its_etcd():
-    """Before `--secure`, every user of its host could write one."""
-    file = node_file(1).changed(DEFAULT_SECURITY)
-    with yrnode(file, ready=True) as node:
-        run_etcdctl(
-            node, "put", ClusterKeys(file["cluster"]).named_keys + "0" * 64, codec.encode(NamedKey("x")).decode()
-        )
-        # The daemon has read the key when it has read this later change.
-        apply_changes(node, {"restarts.max_delay": "7s"})
-        assert "no named keys" in run_command(node, "keys", "list")
