@@ -7,10 +7,12 @@ import contextlib
 from tests.incidents.lab import Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_URL, Settings
 from tests.support.etcd import post
-from tests.support.waiting import repeat_for
+from tests.support.waiting import repeat_for, scale_timeout
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 
-SETTINGS = Settings({("checks", "etcd.read"): {"timeout": "1s", "failures": 4}}, {"etcd.nodes": ["n0", "n1", "n2"]})
+SETTINGS = Settings(
+    {("checks", "etcd.read"): {"timeout": scale_timeout(1), "failures": 4}}, {"etcd.nodes": ["n0", "n1", "n2"]}
+)
 MEMBER = "etcd on n2"
 
 

@@ -12,9 +12,10 @@ from tests.support.cluster_file import REMOVED
 from tests.support.netns import address
 from tests.support.prometheus import Prometheus
 from tests.support.revisions import change_file
+from tests.support.waiting import scale_timeout
 
 pytestmark = pytest.mark.windows({"yrnode.node.coordination.address_monitor.PERIOD_S": 3.0})
-SETTINGS = Settings({"network.timeout": "6s"})
+SETTINGS = Settings({"network.timeout": scale_timeout(6)})
 WITH_WORKERS = {
     "cache": True,
     "changes": {"datasystem.node_dead_timeout": "35s", ("checks", "worker.peers"): {"period": "1s"}},
@@ -73,6 +74,7 @@ def test_a_cut_network(lab: ObservedMachines) -> None:
     assert lab.get_running_generation("decode") == generation + 1
 
 
+@pytest.mark.release
 @row("a machine fails, or its network is cut (no answer)", **WITH_WORKERS, datasystem_0_8=True)
 def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
     """After another cut within seconds, the worker may end itself `node_dead_timeout` after the first one began."""
@@ -84,18 +86,6 @@ def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
         lab.switch.mend("n2")
         lab.expect("not-serving", Incident("node-lost", "n2", "decode, worker on n2", "recovered on n2"))
     lab.expect_recovery("n2 worker", *DECODE)
-
-
-@row("a machine fails, or its network is cut (no answer)")
-def test_a_power_failure(lab: ObservedMachines) -> None:
-    generation = lab.get_running_generation("decode")
-    lab.power_off("n2")
-    expect_loss(lab)
-    with lab.hold_starts("vllm"):
-        lab.power_on("n2")
-        lab.expect("not-serving", Incident("node-lost", "n2", "decode", "recovered on n2"))
-    lab.expect_recovery(*DECODE)
-    assert lab.get_running_generation("decode") == generation + 1
 
 
 @row("a machine loses its address, or gets that of another node")

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import threading
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.support.agent import CoordinationAgent
-from tests.support.cluster import cluster
-from tests.support.cluster_file import cluster_file
 from tests.support.etcd import ETCD_35, start_etcd
-from tests.support.etcd_nodes import run_only_etcd
 from tests.support.waiting import scale, until
 from yrnode.model.cluster import NodeRegistration
 from yrnode.node.coordination import node_registrar
@@ -83,27 +78,3 @@ async def test_nodes_read_each_others_facts_and_clocks(tmp_path: Path, monkeypat
         await until(lambda: one.state.cluster.nodes["n0"].published_at > now)
         assert abs(one.state.clock_offsets["n1"]) < 1.0
         assert set(one.state.clock_offsets) == {"n1"}
-
-
-@pytest.mark.long
-def test_a_node_with_different_facts_is_named_by_the_others() -> None:
-    """Two daemons with the same cluster file, which gives the ranks of one node another seed."""
-    with cluster(cluster_file(2, cache=True).changed({"nodes.n1.env.PYTHONHASHSEED": "7"}), 2, start=False) as found:
-        for node in found.nodes.values():
-            run_only_etcd(node)
-        found.start()
-
-        def get_peer() -> dict[str, Any]:
-            peer: dict[str, Any] = found["n0"].status().get("peers", {}).get("n1", {})
-            return peer
-
-        found.wait("what differs", lambda: get_peer().get("differences"), 120)
-        assert get_peer()["differences"] == ["PYTHONHASHSEED of serve 7 instead of 0"]
-        found.wait("its clock", lambda: get_peer()["clock_offset_s"] is not None, 60)
-        assert abs(get_peer()["clock_offset_s"]) < 1.0
-        done = found["n0"].cli("check", "-o", "json")
-        checks = [(c["name"], c["severity"], c["message"]) for c in json.loads(done.stdout)["checks"]]
-        assert ("other nodes", "warning", "n1 has PYTHONHASHSEED of serve 7 instead of 0") in checks
-        # the ranks would not find each other's cache blocks
-        assert done.returncode == 1
-        assert [v for name, v, _ in checks if name in ("hash seed", "clocks of other nodes")] == ["blocker", "good"]

@@ -1,4 +1,4 @@
-"""A second machine or daemon that takes itself for a node, and addresses that move."""
+"""The network is cut briefly, an address moves, or a second machine or daemon takes itself for a node."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.rendered import RestartSettings
 from yrnode.node.coordination import node_registrar
+from yrnode.policy.group.serving import NODE_LOST_AFTER_S
 from yrnode.store import codec
 from yrnode.store.operations import Delete, Put
 
@@ -34,6 +35,27 @@ pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.coordination.a
 
 TWIN_S = 12
 """Longer than two leases, and than several checks of the address."""
+
+
+def test_a_cut_that_is_shorter_than_the_timeout_restarts_nothing() -> None:
+    with manage(NetCluster(cluster_file(2, at=address, first=21000), ["n0", "n1"]), ready=True) as cluster:
+        pids = cluster.pids()
+
+        def get_peer() -> dict:
+            return cluster["n0"].status()["peers"]["n1"]
+
+        cluster.switch.cut("n1")
+        try:
+            cluster.wait("a silent node", lambda: get_peer().get("connection") == "no-answer")
+            # A node that refuses connections would be lost by then. A silent one has `network.timeout`.
+            for _ in repeat_for(NODE_LOST_AFTER_S + 2):
+                assert cluster.pids() == pids, cluster.tail()
+            assert get_peer()["absent_since"]
+        finally:
+            cluster.switch.mend("n1")
+        cluster.wait("its return", lambda: get_peer()["up"] and cluster.is_serving())
+        cluster["n1"].wait_for_event("yrnode", "lease-expired")
+        assert (cluster.pids(), cluster.get_running_generation()) == (pids, 1)
 
 
 @pytest.fixture(scope="module")
