@@ -73,6 +73,7 @@ def test_several_members_of_the_wheel_are_shown_until_the_advice_is_followed(mon
         assert c.pids("rank") == ranks
 
 
+@pytest.mark.release
 def test_after_an_upgrade_a_member_moves_to_the_etcd_of_the_site_at_its_next_start(monkeypatch):
     earlier = build_release(LAST_RELEASE) / "yrnode"
     monkeypatch.setenv("PATH", build_path())

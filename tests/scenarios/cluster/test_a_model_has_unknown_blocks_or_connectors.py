@@ -11,6 +11,7 @@ from tests.support.node import yrnode
 from tests.support.ports import allocate_ports
 from tests.support.rank_client import Watched, check
 from tests.support.revisions import apply_changes
+from tests.support.waiting import scale_timeout
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -20,7 +21,7 @@ ARGS = {"fake-block-size": BLOCK, "speculative-config": {"method": "mtp"}, "shut
 PAIR, REPLICA, OTHER = ("rank/serve/0", "rank/serve/1"), "rank/replica/0", "rank/other/0"
 PREFILL, DECODE = "rank/p/0", "rank/d/0"
 UNKNOWN = "not tested, because the connector MooncakeConnectorV9 is unknown"
-CHECKS = {"rank.cache": {"period": "300ms", "timeout": "3s"}, "rank.answers": {"period": "200ms"}}
+CHECKS = {"rank.cache": {"period": "300ms", "timeout": scale_timeout(3)}, "rank.answers": {"period": "200ms"}}
 
 
 def build_role(role, peer):
