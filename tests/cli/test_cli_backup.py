@@ -25,6 +25,8 @@ from yrnode.node.operator.cluster_records import ClusterRecords, describe_differ
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.programs.saved_keys import digest_keys, save_keys
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 TEXT = """cluster: lab
 state_dir: ./state
 run_dir: ./run

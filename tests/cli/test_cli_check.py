@@ -15,6 +15,8 @@ from tests.support.revisions import change_file
 from yrnode.cli.check import format_findings
 from yrnode.programs.base.preflight.finding import Finding
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:

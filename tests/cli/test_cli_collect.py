@@ -19,7 +19,7 @@ from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
 
 # It runs with low priority.
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("forked_programs")]
 
 SECRETS = {
     "env": "hush-of-the-group",

@@ -23,6 +23,8 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.process.lock import lock_node
 from yrnode.telemetry.event_file import EVENTS_FILE
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 
 def remove_socket(tmp_path: Path) -> None:
     (tmp_path / "run" / "yrnode.sock").rename(tmp_path / "run" / "removed")

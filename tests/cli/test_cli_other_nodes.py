@@ -40,7 +40,7 @@ from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS as WORDS
 from yrnode.programs.vllm.client.verification import NOT_REACHED, RankToVerify, verify_ranks
 from yrnode.store.connect import load_credentials
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("forked_programs")]
 ADDRESSES = {"n0": "127.0.0.2", "n1": "127.0.0.3", "n2": "127.0.0.4"}
 RANK = "rank/serve/1"
 SECRET = "hush-of-the-group"
@@ -159,6 +159,7 @@ async def test_a_component_of_several_other_nodes_needs_a_choice(lab):
     assert await run_command("logs", "service/x", *lab.on_n0) == (2, "", expected)
 
 
+@pytest.mark.new_interpreter
 async def test_follow_gets_new_lines_and_ends_with_either_side(lab, monkeypatch):
     monkeypatch.setattr(command_stream, "HEARTBEAT_S", 0.1)
     async with follow_process("logs", RANK, "--follow", "-n", "1", *lab.on_n0) as process:

@@ -24,6 +24,8 @@ from yrnode.process.access_log_reader import MAX_LINE_BYTES, parse_line
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, FIRST_LINE_FILE, append_lines, encode_record
 from yrnode.relay.protocol.request_record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 

@@ -19,6 +19,8 @@ from yrnode.deploy.on_host.trial import _list_driver_sources
 from yrnode.programs.base.preflight.command import describe_exit
 from yrnode.programs.base.preflight.finding import DriverReport, Finding
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 
 @pytest.fixture
 def node():

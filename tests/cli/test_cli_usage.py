@@ -1,5 +1,6 @@
 """`yrnode requests` reports the usage of any period once, from ledgers, databases, copies and access logs."""
 
+import asyncio
 import json
 import shutil
 import subprocess
@@ -21,6 +22,8 @@ from yrnode.model.request_summary import KeyUsage, RequestSummary
 from yrnode.relay.protocol.journal import LedgerGap
 from yrnode.relay.protocol.ledger import read_ledgers
 from yrnode.relay.protocol.request_record import LOST
+
+pytestmark = pytest.mark.usefixtures("forked_programs")
 
 NOON = MARCH + 12 * HOUR
 AROUND_NOON = [(-600, 1), (600, 2), (1500, 4), (2400, 8), (4200, 16)]
@@ -222,9 +225,10 @@ async def test_a_node_that_cannot_read_its_copies_gets_them_from_their_source(re
 
 
 async def test_an_export_restores_the_report_however_often_it_is_merged(relays):
-    def merge(text):
+    async def merge(text):
         argv = [sys.executable, "-m", "yrnode.cli.main", "requests", "--merge", "-ojson", *map(str, relays.on_n0)]
-        done = subprocess.run(argv, input=text, capture_output=True, text=True, check=False)
+        # The command also queries the socket of n1, which this loop serves.
+        done = await asyncio.to_thread(subprocess.run, argv, input=text, capture_output=True, text=True, check=False)
         return done.returncode, done.stdout.strip() if not done.returncode else done.stderr.count("\n")
 
     relays.n0.serve(create_request(NOON), gaps=[LedgerGap(NOON, NOON + 9, "crash", 1)])
@@ -233,9 +237,9 @@ async def test_an_export_restores_the_report_however_often_it_is_merged(relays):
     code, export, _ = await relays.search("--export")
     shutil.rmtree(relays.n0.state_dir / "ledgers")
     shutil.rmtree(relays.n1.log)
-    assert (code, sum_tokens(report), merge(export[:-20])) == (0, 2, (2, 1))
+    assert (code, sum_tokens(report), await merge(export[:-20])) == (0, 2, (2, 1))
     assert not (relays.n0.state_dir / FILE).exists()
-    assert [merge(export), merge(export)] == [(0, '{"changed": 3}'), (0, '{"changed": 0}')]
+    assert [await merge(export), await merge(export)] == [(0, '{"changed": 3}'), (0, '{"changed": 0}')]
     assert await relays.report(MARCH, NOON + HOUR) | {"unread_copies": {}} == report
 
 

@@ -12,6 +12,8 @@ from tests.cli.command_line import follow_process
 from tests.support.cluster_file import REMOTE_CLUSTER
 from tests.support.waiting import scale
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 SIGNAL_SENDER = """\
 #!/bin/sh
 [ -z "$(ls -A "$TMPDIR")" ] || kill -{number:d} $PPID

@@ -17,6 +17,8 @@ from tests.support.streams import CHAT
 from tests.support.waiting import until
 from yrnode.injected.middleware import switch
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 ECHO = {"messages": [{"role": "user", "content": "text"}], "echo": True}
 
 
