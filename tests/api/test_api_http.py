@@ -32,6 +32,8 @@ from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def get(session, path, **more):
     async with session.get(path, **more) as r:

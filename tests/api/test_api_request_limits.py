@@ -160,7 +160,7 @@ def event(seq):
     return Event(seq + 1, 0.0, "worker", EventType.STOPPING, "exited", "x" * 2000, "y" * 2000)
 
 
-async def test_the_event_loop_is_free_between_two_responses():
+async def test_the_event_loop_is_free_between_two_responses(virtual_clock):
     turns, late = RequestLimits(), []
 
     async def other():
@@ -171,7 +171,7 @@ async def test_the_event_loop_is_free_between_two_responses():
 
     watching = asyncio.create_task(other())
     began = time.monotonic()
-    done = await asyncio.gather(*(turns.run_in_turn(lambda: time.sleep(0.01) or 1) for _ in range(20)))
+    done = await asyncio.gather(*(turns.run_in_turn(lambda: virtual_clock.work_for(0.01) or 1) for _ in range(20)))
     took = time.monotonic() - began
     watching.cancel()
     assert done == [1] * 20
@@ -180,10 +180,11 @@ async def test_the_event_loop_is_free_between_two_responses():
     assert sorted(late)[len(late) // 2] < 0.01
 
 
-async def test_requests_that_wait_too_long_get_429(monkeypatch):
+async def test_requests_that_wait_too_long_get_429(virtual_clock, monkeypatch):
     monkeypatch.setattr(request_limits, "WAIT_S", 0.05)
     turns = RequestLimits()
-    asked = [turns.run_in_turn(lambda: time.sleep(0.03)) for _ in range(request_limits.MAX_WAITING_REQUESTS + 5)]
+    count = request_limits.MAX_WAITING_REQUESTS + 5
+    asked = [turns.run_in_turn(lambda: virtual_clock.work_for(0.03)) for _ in range(count)]
     found = await asyncio.gather(*asked, return_exceptions=True)
     refusals_ = [getattr(e, "status", None) for e in found if e is not None]
     assert set(refusals_) == {429}

@@ -17,6 +17,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def message(response):
     """The next one: its fields."""

@@ -23,6 +23,8 @@ from yrnode.policy.components import phase
 from yrnode.process.instance_output import format_header, read_blocks_backwards
 from yrnode.telemetry.events import EventLog
 
+pytestmark = pytest.mark.virtual_time
+
 EXITED = Cause(Reason.EXITED, "exited with code 1", "", RANKS[0], ME)
 EXPLAINED = replace(EXITED, detail="error code:507015", error="device")
 OTHER = replace(EXITED, component=RANKS[1])

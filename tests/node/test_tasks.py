@@ -15,6 +15,8 @@ from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.log import configure_logging
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture(autouse=True)
 def fast(monkeypatch: pytest.MonkeyPatch) -> None:

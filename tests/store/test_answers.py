@@ -34,6 +34,8 @@ from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, open_s
 from yrnode.store.http_transport import HttpTransport
 from yrnode.store.transport import MAX_MESSAGE_BYTES
 
+pytestmark = pytest.mark.virtual_time
+
 PART = b"x" * (256 * 1024)
 HEAD = b"HTTP/1.1 200 OK\r\nYrnode-Node: t/n0\r\nContent-Type: text/plain\r\n\r\n"
 

@@ -21,6 +21,8 @@ from yrnode.store.operations import KeyEvent, KeyValue, Listing
 from yrnode.store.watch import MANY_KEYS, compute_fingerprint
 from yrnode.store.wire import Fingerprint
 
+pytestmark = pytest.mark.virtual_time
+
 
 def kv(key: str, revision: int) -> KeyValue:
     return KeyValue(key, str(revision).encode(), revision, revision, 1)

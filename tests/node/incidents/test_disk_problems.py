@@ -30,6 +30,8 @@ from yrnode.programs.base.checks import mount
 from yrnode.telemetry.events import EventLog
 from yrnode.util.failure_counts import FailureSummary
 
+pytestmark = pytest.mark.virtual_time
+
 GIB = 1024**3
 CLUSTER = b"""
 cluster: c

@@ -22,6 +22,8 @@ from yrnode.features.notifications.records import ALL_CLEAR, Notification, Situa
 from yrnode.features.notifications.situation import read_situation
 from yrnode.features.notifications.webhook_client import DeliveryFailed, WebhookClient
 
+pytestmark = pytest.mark.virtual_time
+
 MESSAGE = Notification("prod", "n0", Situation("not-serving"), ALL_CLEAR, "cluster prod: NOT SERVING\n服务中断")
 MARKUP = '<!channel> <at user_id="all"></at> <@wang> <a href="x">y</a> [y](http://x) @all @here @13800000000 a&b '
 

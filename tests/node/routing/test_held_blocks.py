@@ -10,7 +10,7 @@ from tests.support.etcd import free_port
 from yrnode.config.cluster import Cluster
 from yrnode.node.routing.draining import count_pending_transfers
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time]
 RUNNING = 5
 
 

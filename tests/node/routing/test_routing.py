@@ -24,6 +24,8 @@ from yrnode.programs import specs
 from yrnode.programs.router.router_api import RouterBusy, RouterError
 from yrnode.telemetry.events import EventLog
 
+pytestmark = pytest.mark.virtual_time
+
 CLUSTER_FILE = """
 cluster: c
 nodes: {n0: {address: 127.0.0.1}}

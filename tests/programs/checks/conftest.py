@@ -11,7 +11,6 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.programs.checks.cached_ranks import CachedRanks
-from tests.support.idle_time import count_only_idle_time
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.util.loop_monitor import LoopMonitor
@@ -24,9 +23,8 @@ Serve = Callable[..., Awaitable[str]]
 
 
 @pytest_asyncio.fixture
-async def serve(serve: Serve, monkeypatch) -> Serve:
+async def serve(virtual_clock: None, serve: Serve) -> Serve:
     """These tests shorten the timeouts, also of requests that must be answered."""
-    count_only_idle_time(monkeypatch)
     return serve
 
 

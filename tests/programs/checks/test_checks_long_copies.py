@@ -20,6 +20,8 @@ from yrnode.programs.vllm.checks import long_copies
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.stalled_requests import StallHistory, compute_request_limits
 
+pytestmark = pytest.mark.virtual_time
+
 PERIOD_S = 2
 PAGE = 'vllm:num_requests_running{{engine="{0}"}} 1\nvllm:num_requests_waiting{{engine="{0}"}} 0\n'
 

@@ -20,6 +20,8 @@ from yrnode.programs.datasystem import worker_liveness
 from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
 from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck, list_listening_sockets
 
+pytestmark = pytest.mark.virtual_time
+
 OK, FAIL = CheckStatus.OK, CheckStatus.FAIL
 
 

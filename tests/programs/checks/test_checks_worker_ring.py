@@ -12,12 +12,13 @@ import pytest
 from tests.programs.checks.conftest import SUBJECT, Clock, create_context
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
 from tests.programs.checks.fake_store import FakeStore, create_store
-from tests.support.idle_time import count_only_idle_time
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
 from yrnode.model.check_result import CheckResult
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem.etcd_checks import WorkerPeersCheck, WorkerRegistrationCheck, WorkerRingCheck
 from yrnode.store.errors import StoreRejected, StoreUnavailable
+
+pytestmark = pytest.mark.virtual_time
 
 ADDRESS = "10.0.0.1:1848"
 PARAMS = {"address": ADDRESS, "cluster_name": ""}
@@ -114,9 +115,8 @@ async def test_the_ring_is_read_only_after_a_change_and_once_a_minute() -> None:
 
 
 @pytest.mark.parametrize("create_check", [WorkerRegistrationCheck, WorkerRingCheck])
-async def test_a_request_to_etcd_ends_before_the_probe_times_out(create_check: type, monkeypatch) -> None:
+async def test_a_request_to_etcd_ends_before_the_probe_times_out(create_check: type) -> None:
     """A timeout of the probe would count as a failure of the worker."""
-    count_only_idle_time(monkeypatch)
     silent_store = Mock(get=lambda *_, **__: asyncio.sleep(30))
     check = create_check(
         CheckSpec("x", period_s=0.1, timeout_s=0.2, params=PARAMS), create_context(store=silent_store)
