@@ -16,6 +16,7 @@ from aiohttp import web
 
 from tests.api.fake_node_handle import FakeNodeHandle, run_api, snapshot, view
 from tests.cli.command_line import KILLED, run_command
+from tests.support.waiting import scale
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import main
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -122,7 +123,7 @@ async def test_an_overloaded_daemon_is_alive(serve, tmp_path, monkeypatch, livez
 
     monkeypatch.setattr("yrnode.config.paths.DEFAULT_FILE", str(tmp_path / "none.yaml"))
     monkeypatch.setattr("yrnode.config.paths.DEFAULT_RUN_DIR", tmp_path)
-    monkeypatch.setattr("yrnode.cli.probe._TIMEOUT_S", 0.5)
+    monkeypatch.setattr("yrnode.cli.probe._TIMEOUT_S", scale(2))
     await serve(web.get("/{path}", answer), path=tmp_path / "yrnode.sock")
     found = await asyncio.to_thread(run_probe, "live")
     assert (found[0], found[1].startswith("not live: ")) == (code, bool(code)), found

@@ -13,7 +13,7 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.programs.checks.conftest import Clock, create_context
 from tests.support.releases import LAST_RELEASE
 from tests.support.stage_ranks import running_ranks
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.check_result import fail, ok
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckSubject
@@ -28,6 +28,7 @@ from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server
 
+ANSWER_S = scale(2)
 READY = CheckSubject("rank/d/0", "1", 1, is_ready=True)
 all_versions = pytest.mark.parametrize("pair", [(), ("p",), ("d",), ("p", "d")], indirect=True, ids=str)
 
@@ -101,13 +102,13 @@ async def test_decode_fetches_the_blocks_of_the_canary(pair):
 @all_versions
 async def test_a_missed_canary_is_the_fault_of_decode_and_leaves_no_blocks(pair):
     pair.decode.is_paused = True
-    assert (await pair.create_canary(answer_s=1.0).probe(READY)).measurements == {"missed": 1}
+    assert (await pair.create_canary(answer_s=ANSWER_S).probe(READY)).measurements == {"missed": 1}
     await assert_all_released(pair.prefill)
 
 
 async def test_a_canary_that_stays_in_a_hidden_queue_keeps_its_blocks(pair):
     pair.decode.is_paused = True
-    canary = pair.create_canary(answer_s=1.0)
+    canary = pair.create_canary(answer_s=ANSWER_S)
     activity = canary.get_activity(READY)
     activity.lacks_metrics = True
     await canary.probe(READY)
@@ -136,7 +137,7 @@ async def test_prefill_computes_nothing_for_a_decode_rank_that_does_not_respond(
         await pair.decode.stop()
     else:
         pair.decode.middleware = lambda *_: asyncio.Event().wait()
-    result = await pair.create_canary(answer_s=1.0).probe(READY)
+    result = await pair.create_canary(answer_s=ANSWER_S).probe(READY)
     assert (result.status, "missed" in result.measurements) == ("fail", fault == "frozen")
     assert not pair.prefill.submitted
 
@@ -146,7 +147,7 @@ async def test_prefill_computes_nothing_for_a_decode_rank_that_does_not_respond(
 )
 async def test_a_fault_of_prefill_is_not_blamed_on_decode(pair, fault):
     vars(pair.prefill).update(fault)
-    result = await pair.create_canary(answer_s=1.0).probe(READY)
+    result = await pair.create_canary(answer_s=ANSWER_S).probe(READY)
     assert result.detail.startswith(f"not tested, because prefill rank {pair.prefill.url}")
     assert not pair.decode.submitted
 

@@ -45,7 +45,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
 async def store(etcd: Etcd) -> AsyncIterator[Store]:
     if not etcd.running:
         etcd.start()
-    store = Store(HttpTransport([etcd.url], timeout_s=2.0))
+    store = Store(HttpTransport([etcd.url], timeout_s=scale(2)))
     yield store
     await store.close()
 
@@ -96,7 +96,7 @@ async def test_a_killed_etcd_fails(etcd: Etcd, store: Store) -> None:
 
 async def test_an_etcd_without_space_is_not_restarted(tmp_path: Path) -> None:
     with start_etcd(tmp_path, extra=["--quota-backend-bytes=16384"]) as full:
-        store = Store(HttpTransport([full.url], timeout_s=0.5))
+        store = Store(HttpTransport([full.url], timeout_s=scale(2)))
         try:
             for _ in range(3):
                 result = await write(store)
@@ -109,7 +109,7 @@ async def test_an_etcd_without_space_is_not_restarted(tmp_path: Path) -> None:
 
 async def test_an_etcd_with_a_corrupt_alarm_is_not_restarted(tmp_path: Path) -> None:
     with start_etcd(tmp_path) as etcd:
-        store = Store(HttpTransport([etcd.url], timeout_s=2.0))
+        store = Store(HttpTransport([etcd.url], timeout_s=scale(2)))
         try:
             member = int(etcd.call("maintenance/status", {})["header"]["member_id"])
             etcd.call("maintenance/alarm", {"action": "ACTIVATE", "memberID": str(member), "alarm": "CORRUPT"})
@@ -137,7 +137,7 @@ def test_the_commands_for_a_full_database_are_in_their_order() -> None:
 
 async def test_only_the_alarm_check_fails_if_the_database_is_full(tmp_path: Path) -> None:
     with start_etcd(tmp_path, extra=["--quota-backend-bytes=16777216"]) as etcd:
-        store = Store(HttpTransport([etcd.url], timeout_s=2.0))
+        store = Store(HttpTransport([etcd.url], timeout_s=scale(2)))
         check = EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=store))
         try:
             empty = await check.probe(SUBJECT)

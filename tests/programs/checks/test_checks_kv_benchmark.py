@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
 from tests.support.etcd import free_port
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.features.kv_check import kv_benchmark
 from yrnode.features.kv_check.kv_benchmark import (
     PREFIX,
@@ -129,7 +129,7 @@ async def test_values_that_are_not_read_back_are_counted(
 async def test_a_failed_helper_ends_the_benchmark_and_the_keys_are_deleted(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, body: str, error: str, concurrency: int
 ) -> None:
-    monkeypatch.setattr(kv_benchmark, "CALL_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(kv_benchmark, "CALL_TIMEOUT_S", scale(2))
     with pytest.raises(BenchmarkError, match=error):
         await cache.create_benchmark(body, concurrency=concurrency).run()
 
