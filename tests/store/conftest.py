@@ -73,9 +73,9 @@ def etcd_binary(request: pytest.FixtureRequest) -> Path:
     return binary
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def etcd(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    """Shared by all tests: they may compact it, but must not stop it."""
+    """Shared by the tests of a file: they may compact it, but must not stop it. An idle etcd needs CPU time too."""
     with start_etcd(tmp_path_factory.mktemp("etcd"), etcd_binary) as running:
         yield running
 

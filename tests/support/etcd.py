@@ -49,9 +49,11 @@ ETCDCTL = Path(list_programs("etcdctl")[0])
 # Prefer the programs that `make parts` unpacks (tests/tools/debian_parts.sh) to those of the system.
 PARTS = Path(os.environ.get("YRNODE_TEST_PARTS", "/usr/bin"))
 ETCD_34 = PARTS / "etcd"
-_FAST = ("--heartbeat-interval=10", "--election-timeout=100", "--unsafe-no-fsync", "--logger=zap")
+# With the default cost, each new user and each login needs a tenth of a second.
+_COMMON = ("--unsafe-no-fsync", "--logger=zap", "--bcrypt-cost=4")
+_FAST = ("--heartbeat-interval=10", "--election-timeout=100", *_COMMON)
 # Long timeouts prevent leader elections on a busy machine.
-_SEVERAL = ("--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync", "--logger=zap")
+_SEVERAL = ("--heartbeat-interval=50", "--election-timeout=500", *_COMMON)
 
 
 def free_port() -> int:
