@@ -1,11 +1,20 @@
 """`yrnode help` for commands, keys and the runbook."""
 
 import shlex
+from functools import cache
 
 import pytest
 
 from tests.support.commands import call_yrnode
+from yrnode.cli.help import list_keys
 from yrnode.cli.main import COMMANDS, create_parser
+
+list_keys_once = cache(list_keys)
+
+
+@pytest.fixture(autouse=True)
+def _build_the_schema_once(monkeypatch):
+    monkeypatch.setattr("yrnode.cli.help.list_keys", list_keys_once)
 
 
 @pytest.mark.parametrize("name", COMMANDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,13 @@ def read(old: str, new: str, stored_reading: str | None = None) -> ClusterFile:
 def render(found: ClusterFile) -> dict[str, object]:
     hosts = (Host(found.cluster, node, ENV, ENV, "eth0") for node in found.cluster.nodes)
     return {f"{s.name} {host.node}": (s.argv, s.env, s.start_timeout_s) for host in hosts for s in build_specs(host)}
+
+
+@cache
+def render_clean(old: str, clean: str) -> dict[str, object]:
+    found = read(old, clean)
+    assert found.warnings == ()
+    return render(found)
 
 
 def list_own_flags(found: ClusterFile) -> list[str]:
@@ -107,8 +115,7 @@ MISREAD_IN_THE_FIRST_READING = REJECTED_BY_VLLM_IN_THE_FIRST_READING + RUN_OTHER
 @pytest.mark.parametrize(("old", "written", "clean"), SPELLINGS + MISREAD_IN_THE_FIRST_READING)
 def test_an_ordinary_spelling_gives_the_clean_result(old: str, written: str, clean: str) -> None:
     found = read(old, written)
-    assert render(found) == render(read(old, clean))
-    assert read(old, clean).warnings == found.warnings == ()
+    assert (render(found), found.warnings) == (render_clean(old, clean), ())
 
 
 @pytest.mark.parametrize(("old", "written", "clean"), MISREAD_IN_THE_FIRST_READING)

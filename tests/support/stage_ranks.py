@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import importlib
+import itertools
 import json
 import sys
 import time
 import uuid
+from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from aiohttp import web
 
@@ -16,6 +19,7 @@ from yrnode.injected import middleware as rank_package
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, write_package_files
 
 CACHED_TOKENS = 3
+_CODE_BY_SOURCE = {}
 
 
 class ScheduledRequest(SimpleNamespace):
@@ -243,17 +247,30 @@ class StageRank:
         await self._runner.cleanup()
 
 
+def _compile_once(_loader, source, path, *_):
+    if source not in _CODE_BY_SOURCE:
+        _CODE_BY_SOURCE[source] = compile(source, path, "exec", dont_inherit=True)
+    return _CODE_BY_SOURCE[source]
+
+
 def _import_copy(directory, source):
-    name = f"rank_{uuid.uuid4().hex}"
+    """The name is a part of the source, so later tests use it again, and need not compile their copy."""
+    names = (f"stage_rank_{number}" for number in itertools.count())
+    name = next(name for name in names if name not in sys.modules)
     write_package_files(directory / "python", build_package_files(source, name))
     settings = {"group": "", "model": "m", "revision": "", "run_dir": str(directory)}
     (directory / "resumption.json").write_text(json.dumps(settings))
-    sys.path.append(str(directory / "python"))
-    try:
+    with (
+        patch.multiple(sys, path=[*sys.path, str(directory / "python")], dont_write_bytecode=True),
+        patch.object(SourceFileLoader, "source_to_code", _compile_once),
+    ):
         importlib.import_module(f"{name}.middleware")
-    finally:
-        sys.path.pop()
     return sys.modules[name]
+
+
+def _forget_copy(package):
+    for name in [name for name in sys.modules if name.partition(".")[0] == package.__name__]:
+        del sys.modules[name]
 
 
 @contextlib.asynccontextmanager
@@ -266,6 +283,7 @@ async def running_ranks(directory, *groups, releases=None):
     async with contextlib.AsyncExitStack() as stack:
         ranks = [StageRank(directory / group, group, sources[group]) for group in groups]
         for rank in ranks:
+            stack.callback(_forget_copy, rank.package)
             await rank.start()
             stack.push_async_callback(rank.stop)
         yield ranks

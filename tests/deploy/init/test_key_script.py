@@ -1,6 +1,7 @@
 """The API key that `init` generates, and the request that `deploy` prints with it."""
 
 import json
+import shlex
 import stat
 import subprocess
 import threading
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import call_yrnode
+from tests.deploy.init.test_init_roles import call_init  # noqa: F401  a fixture
 from yrnode.config.load import read_cluster_file
 from yrnode.deploy.first_request import format_first_request
 from yrnode.deploy.hosts.files import SECRET, read_named_files
@@ -24,15 +25,14 @@ GROUP = "groups:\n  a: {ranks: {n0: 1}, model: /m}\n"
 
 
 @pytest.fixture
-def init(tmp_path):
+def init(call_init, tmp_path):  # noqa: F811
     directory = tmp_path / "an operator's files"
     directory.mkdir()
-    (tmp_path / "config.json").write_text('{"model_type": "llama"}')
 
     def run(*words):
         file = directory / "cluster.yaml"
         file.unlink(missing_ok=True)
-        done = call_yrnode("init", "--config", str(file), "--model", str(tmp_path), "--tensor-parallel", "1", *words)
+        done = call_init(shlex.join(["--config", str(file), "--model", "/m", "--tensor-parallel", "1", *words]))
         assert done.returncode == 0, done.stderr
         return read_cluster_file(file), done.stdout + done.stderr
 

@@ -97,28 +97,50 @@ inner = [{"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": s
 config.kv_transfer_config.kv_connector = "MultiConnector"
 config.kv_transfer_config.kv_connector_extra_config = {"connectors": inner}
 """
+_BASE_RESULTS = {}
 
 
 def write_file(path, text="other"):
     return f"open({path!r}, 'w').write({text!r})"
 
 
+@pytest.fixture(scope="module")
+def working_dir(tmp_path_factory):
+    """The engines share it, so that only the first one compiles the plug-in and the stand-in for vLLM."""
+    directory = tmp_path_factory.mktemp("rank")
+    write_package_files(directory, {name.replace(".", "/") + ".py": text for name, text in MODULES.items()})
+    return directory
+
+
 @pytest.fixture
-def start_engine(create_host, tmp_path):
-    """Return the first hash, and whether the daemon misses the rank's own keys. Each start has new files."""
+def start_engine(create_host, working_dir, tmp_path):
+    """Return the first hash, and whether the daemon misses the rank's own keys. Each start has new weights."""
     numbers = itertools.count()
+    rank = by_name(create_host(str(FILE), "n0"))["rank/a/0"]
 
     def start(code=""):
         directory = tmp_path / str(next(numbers))
-        spec = by_name(create_host(str(FILE), "n0"))["rank/a/0"]
-        settings = {**spec.cache_plugin, "directory": str(directory)}
-        spec = replace(spec, working_dir=directory, env={"PYTHONPATH": str(directory)}, cache_plugin=settings)
-        files = {name.replace(".", "/") + ".py": text for name, text in MODULES.items()}
+        settings = {**rank.cache_plugin, "directory": str(directory)}
+        spec = replace(rank, working_dir=working_dir, env={"PYTHONPATH": str(working_dir)}, cache_plugin=settings)
         weights = {f"{name}/model.safetensors": "1" for name in ("model", "model/encoder", "draft", "adapter")}
-        write_package_files(directory, files | weights)
+        write_package_files(directory, weights)
         words = [sys.executable, "-S", "-c", ENGINE, code]
         output = subprocess.check_output(words, env=prepare_cache_plugin(spec), cwd=directory, timeout=scale(60))
         return output.decode().strip(), not has_own_keys(spec)
+
+    return start
+
+
+@pytest.fixture
+def start_base_engine(start_engine):
+    """The same for an engine with which several tests compare theirs. A second start must give the same result."""
+
+    def start(code):
+        if code not in _BASE_RESULTS:
+            result = start_engine(code)
+            assert start_engine(code) == result
+            _BASE_RESULTS[code] = result
+        return _BASE_RESULTS[code]
 
     return start
 
@@ -167,8 +189,8 @@ def test_an_engine_without_a_store_keeps_the_keys_of_vllm(start_engine):
         (ENCODER, ""),
     ],
 )
-def test_equal_engines_share_their_keys(start_engine, common, difference):
-    first_hash, is_missed = start_engine(common)
+def test_equal_engines_share_their_keys(start_base_engine, start_engine, common, difference):
+    first_hash, is_missed = start_base_engine(common)
     assert (first_hash != VLLM_OWN_HASH, is_missed) == (True, False)
     assert start_engine(f"{common}\n{difference}") == (first_hash, False)
 
@@ -203,8 +225,8 @@ def test_equal_engines_share_their_keys(start_engine, common, difference):
         ("", "importlib.metadata.version = lambda name: '0.99'"),
     ],
 )
-def test_what_changes_the_blocks_separates_the_keys(start_engine, common, cause):
-    assert start_engine(common) == start_engine(common) != start_engine(f"{common}\n{cause}")
+def test_what_changes_the_blocks_separates_the_keys(start_base_engine, start_engine, common, cause):
+    assert start_base_engine(common) != start_engine(f"{common}\n{cause}")
 
 
 def test_each_adapter_has_the_keys_of_the_files_that_were_loaded(start_engine):
