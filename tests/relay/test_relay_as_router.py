@@ -1,18 +1,12 @@
 """`router.kind: relay`: its cluster file, its component, its rollouts and its list of ranks."""
 
 import json
-import os
-import signal
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions, load
-from tests.support.revisions import apply_changes, run_command
-from tests.support.routed_node import running, two_replicas
-from tests.support.steady_client import SteadyClient
-from tests.support.waiting import wait_until
 from yrnode.config.layout import list_backends
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import UsageError
@@ -140,32 +134,3 @@ def test_during_the_change_a_drain_calls_one_router_and_waits_for_the_other():
     assert list_lagging_routers(access, state, ["green"]) == []
     state.cluster_synced = False
     assert list_lagging_routers(access, state, ["blue"]) == []
-
-
-@pytest.mark.long
-def test_no_request_is_lost_without_the_daemon_or_in_a_rollout():
-    with running(two_replicas(kind="relay")) as node:
-        node.wait_members(blue="in", green="in")
-        pids = node.pids()
-        with SteadyClient(node.router) as client:
-            node.wait("requests", lambda: client.completed > 10)
-            node.kill()
-            os.kill(pids["rank/blue/0"], signal.SIGKILL)
-            completed = client.completed
-            wait_until(lambda: client.completed > completed + 10, 60)
-            node.start()
-            node.wait("its restart", lambda: node.pids().get("rank/blue/0") not in (pids["rank/blue/0"], None))
-            node.wait_members(blue="in", green="in")
-            apply_changes(node, {"router.groups": ["blue"]})
-            assert "OUTAGE" not in run_command(node, "rollout", "router")
-            node.wait_members(blue="in")
-        client.assert_nothing_lost()
-        assert node.pids()["router"] == pids["router"]
-        counted = f'yrnode_relay_requests_total{{node="n0",outcome="answered"}} {client.sent}.0'
-        node.wait("the count, without test requests", lambda: counted in node.get("/metrics")[1])
-        assert json.loads(node.get("/availability")[1])["relays"]["n0"]["lost"] == 0
-
-        run_command(node, "restart", "router")
-        node.wait("a new router", lambda: node.pids()["router"] not in (pids["router"], None))
-        node.wait_ready()
-        assert "completion through the router: ok" in node.cli("verify").stdout

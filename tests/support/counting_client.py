@@ -46,23 +46,23 @@ def read_traffic(node):
     return json.loads(node.wait("the traffic", lambda: node.get("/traffic")[1]))
 
 
-def compare_with_client(node, tokens=8):
+def compare_with_client(node, tokens=8, window_s=WINDOW_S):
     """Send requests for longer than the window, require yrnode's rates within 10 %, and return its traffic.
 
-    Do not shorten the window. During a calibration, a sample may hold back six of the client's requests until the
-    next one (see `RequestLedger`). At an edge of the window, that is 5 % of a minute's requests.
+    Shorten the window only without probes. During a calibration, a sample may hold back six of the client's requests
+    until the next one (see `RequestLedger`). At an edge of the window, that is 5 % of a minute's requests.
     """
     endpoint = read_traffic(node)["endpoints"][0]
-    end = time.monotonic() + WINDOW_S + 15
+    end = time.monotonic() + window_s + 15
     answers = []
     while (sent_at := time.monotonic()) < end:
         first_token_s = stream_answer(endpoint, tokens)
         answers.append((time.monotonic(), first_token_s))
         time.sleep(max(0, sent_at + PERIOD_S - time.monotonic()))
-    waits = [wait for at, wait in answers if at > time.monotonic() - WINDOW_S]
+    waits = [wait for at, wait in answers if at > time.monotonic() - window_s]
     traffic = read_traffic(node)
     total = traffic["total"]
-    rate = len(waits) / WINDOW_S
+    rate = len(waits) / window_s
     medians = statistics.median(waits), total["first_token_s"]
     buckets = [bisect.bisect_left(VLLM_BUCKETS_S, seconds) for seconds in medians if seconds is not None]
     print(f"\nclient: {rate:.3f} requests/s; first token {medians}, buckets {buckets}; {total}; {traffic['groups']}")

@@ -14,15 +14,16 @@ from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.relay import open_client
 from tests.support.revisions import apply_changes
+from tests.support.shared_stack import shared_stack
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 from yrnode.relay.protocol.access_log import DIRECTORY
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 ARGS = {"served-model-name": "demo", "fake-token-time": 0.05, "api-key": ["sk-the-first", "sk-the-second"]}
 HEADERS = {"Authorization": "Bearer sk-the-second", "X-Forwarded-For": "192.0.2.7"}
 
 
-@pytest.fixture(scope="module")
+@shared_stack
 def nodes():
     user = system_users()[0]
     first = free_everywhere(2, 7)
@@ -60,6 +61,7 @@ def find_request(nodes, request_id):
     return request
 
 
+@pytest.mark.usefixtures("unused_stack")
 async def test_a_resumed_stream_has_both_attempts(nodes):
     ranks = nodes["n0"].pids() | nodes["n1"].pids()
     # The next turn of a conversation gets the same rank.
@@ -97,6 +99,7 @@ async def test_a_removed_directory_returns_and_new_gateways_need_no_restart(node
         assert not [each.name for each in files if each.isfile() and b"192.0.2.7" in files.extractfile(each).read()]
 
 
+@pytest.mark.usefixtures("ruined_stack")
 async def test_lines_that_cannot_be_written_are_counted_and_reported(nodes):
     node = nodes["n0"]
     directory = nodes.dir / "n0/log" / DIRECTORY
