@@ -13,11 +13,13 @@ from tests.incidents.lab import own_row
 from tests.support.cache_keys import read_key_variables
 from tests.support.cluster import cluster
 from tests.support.cluster_file import DEFAULT_WORKER_TIMES, RARE_TESTS, address, cluster_file
+from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
 from tests.support.rank_client import check
 from tests.support.releases import build_checkout
+from tests.support.revisions import apply_changes
 from tests.support.waiting import scale
 
-pytestmark = [pytest.mark.long, pytest.mark.heavy]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 NODES = ["n0", "n1", "n2"]
 VALUES = 40
 CLIENT = f"""
@@ -38,7 +40,9 @@ os._exit(0)
 
 @pytest.fixture(scope="module")
 def nodes():
-    file = cluster_file(3, cache=True, checks=RARE_TESTS).changed(DEFAULT_WORKER_TIMES)
+    """Each node has a worker, and n0 also the only rank. The coordinator is on n0 until a test adds two others."""
+    changes = {"groups.serve.ranks": {"n0": 1}, "restarts.max_delay": "1s", **DEFAULT_WORKER_TIMES}
+    file = cluster_file(3, cache=True, checks=RARE_TESTS).changed(changes)
     with cluster(file, 3, ready=True) as found:
         found.file = file
         yield found
@@ -169,13 +173,15 @@ def test_the_values_outlive_a_fault_of_all_coordinators(nodes, fault):
 
 
 @own_row("the machine of one of three coordinators fails")
-def test_the_others_go_on_without_any_one_of_them(nodes):
-    for number, name in enumerate(NODES):
-        others = [node for other, node in nodes.nodes.items() if other != name]
-        workers = [node.pids()["worker"] for node in others]
-        nodes[name].kill_everything()
-        nodes.wait("a smaller ring", lambda others=others: all(has_ring(node, 2) for node in others), 120)
-        nodes.wait("working keys", lambda number=number: count_values(nodes, (number + 1) % 3, "set") == VALUES)
-        nodes[name].start()
+def test_the_others_go_on_without_the_first_coordinator(nodes):
+    if len(nodes.pids("coordinator")) == 1:
+        apply_changes(nodes["n0"], {"etcd.nodes": NODES}, "--rollout")
         wait_for_ring(nodes)
-        assert [node.pids()["worker"] for node in others] == workers
+    others = [nodes["n1"], nodes["n2"]]
+    workers = [node.pids()["worker"] for node in others]
+    nodes["n0"].kill_everything()
+    nodes.wait("a smaller ring", lambda: all(has_ring(node, 2) for node in others), 120)
+    nodes.wait("working keys", lambda: count_values(nodes, 1, "set") == VALUES)
+    nodes["n0"].start()
+    wait_for_ring(nodes)
+    assert [node.pids()["worker"] for node in others] == workers

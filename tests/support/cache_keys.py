@@ -42,18 +42,24 @@ def get_worker(node: RunningNode) -> str:
 
 
 def use_worker(
-    address: str, env: Mapping[str, str], log_dir: Path, key: str, *value: str, prefix: Sequence[str] = ()
+    address: str,
+    env: Mapping[str, str],
+    log_dir: Path,
+    key: str,
+    *value: str,
+    prefix: Sequence[str] = (),
+    python: Path | str = sys.executable,
 ) -> str:
     """Set the key if there is a value. Return its value, `REJECTED`, or another error."""
-    words = [*prefix, sys.executable, "-c", _CLIENT, address, key, *value]
+    words = [*prefix, python, "-c", _CLIENT, address, key, *value]
     env = {"DATASYSTEM_CLIENT_LOG_DIR": str(log_dir), **env}
     done = subprocess.run(words, env=env, capture_output=True, text=True, timeout=scale(60), check=True)
     return done.stdout.splitlines()[-1]
 
 
-def write_isolated_dscli(directory: Path) -> Path:
+def write_isolated_dscli(directory: Path, python: Path | str = sys.executable, dscli: Path = BIN / "dscli") -> Path:
     """Write a wrapper of dscli whose Python ignores PYTHONPATH, so that its worker gets no keys."""
     wrapper = directory / "dscli"
-    wrapper.write_text(f'#!/bin/sh\nexec {sys.executable} -E {BIN / "dscli"} "$@"\n')
+    wrapper.write_text(f'#!/bin/sh\nexec {python} -E {dscli} "$@"\n')
     wrapper.chmod(0o755)
     return wrapper
