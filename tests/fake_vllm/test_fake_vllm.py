@@ -13,6 +13,8 @@ from tests.support.etcd import free_port
 from tests.support.waiting import scale, wait_until
 from yrnode.fake_vllm.text_model import continue_text
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 FAST = ["--fake-load-time", 0]
 LOAD = "--enable-server-load-tracking"
 

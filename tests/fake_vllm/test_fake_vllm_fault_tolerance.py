@@ -11,6 +11,8 @@ from tests.fake_vllm.servers import Background
 from tests.support.etcd import free_port
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 HEALTHY = {"status": "healthy"}
 UNHEALTHY = {"status": "unhealthy", "fault_info": "RuntimeError"}
 INVALID = [

@@ -8,6 +8,8 @@ from tests.fake_vllm.servers import Background, unique
 from tests.support.waiting import scale, wait_until
 from yrnode.fake_vllm.faults import Fault, Faults
 
+pytestmark = pytest.mark.usefixtures("forked_programs")
+
 
 def start(lab, *flags):
     return lab.start("--fake-faults", lab.faults, *flags)
