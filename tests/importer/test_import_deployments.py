@@ -1,6 +1,6 @@
 """Each kind of deployment imports with exit code 0, and its file renders the processes that are written here.
 
-tests/health/test_imported_kinds.py shows how the kinds `check-*` and `pool-service` are supervised.
+tests/scenarios/ranks/test_imported_servers_are_supervised.py runs the kinds `check-*` and `pool-service`.
 """
 
 import json

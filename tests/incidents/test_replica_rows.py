@@ -42,7 +42,9 @@ def test_the_router_follows_the_replicas_without_etcd() -> None:
 
 @own_row("the machine of one of three members fails")
 @pytest.mark.heavy
+@pytest.mark.release
 def test_a_lost_member_of_etcd_restarts_no_other_worker() -> None:
+    """It repeats `test_a_killed_member` with datasystem 0.8.1 and four machines."""
     with replica_machines(["n0", "n1", "n2"], cache=True) as machines:
         # A worker uses the member that has answered it first.
         lost = statistics.mode(machines.list_worker_members("n3"))

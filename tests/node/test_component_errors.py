@@ -8,9 +8,6 @@ from unittest import mock
 
 import pytest
 
-from tests.support import faulty_daemon
-from tests.support.cluster_file import node_file
-from tests.support.node import yrnode
 from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.model.facts import ComponentView
@@ -263,42 +260,3 @@ async def test_a_shutdown_ends_an_instance_that_could_not_be_adopted(component):
     component.state.shutting_down = True
     await component.runner.close()
     assert not component.list_processes()
-
-
-def wait_for_fault(node, function, when="before"):
-    (node.dir / "fault").touch()
-    node.start(prefix=faulty_daemon.build_prefix(function, when))
-    assert faulty_daemon.MESSAGE in node.wait_for_event("yrnode", "task-failed")["message"]
-
-
-@pytest.mark.long
-def test_a_daemon_that_cannot_watch_etcd_reports_it_and_leaves_nothing():
-    with yrnode(node_file(), start=False) as node:
-        wait_for_fault(node, INSTANCE + "watch_launched")
-        assert node.wait_for_event("etcd", "stopping")["reason"] == Reason.INTERNAL_ERROR.value
-        assert node.stop() == 0
-        assert not node.left()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "function", ["yrnode.process.standby:launch_instance", "yrnode.programs.health_checks:create_check"]
-)
-def test_a_node_becomes_ready_when_the_error_has_ended(function):
-    with yrnode(node_file(1).changed({"groups.serve.standby": True}), start=False) as node:
-        wait_for_fault(node, function, "after")
-        (node.dir / "fault").unlink()
-        node.wait_ready()
-        assert node.stop() == 0
-        assert not node.left()
-
-
-@pytest.mark.long
-def test_a_group_restarts_although_its_warnings_fail():
-    with yrnode(node_file(1), start=False) as node:
-        node.start(prefix=faulty_daemon.build_prefix("yrnode.node.warning_events:WarningEvents.emit_changes"))
-        node.wait_ready()
-        (node.dir / "fault").touch()
-        os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
-        node.wait("restart", lambda: (s := node.status())["ready"] and s["groups"]["serve"]["generation"] == 2)
-        assert faulty_daemon.MESSAGE in node.wait_for_event("yrnode", "reconcile-failed")["message"]

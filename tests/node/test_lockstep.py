@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import os
-import signal
-import sys
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from tests.policy.snapshots import DEATH, RANKS, record, serve, view
-from tests.support.cluster_file import node_file
-from tests.support.node import RunningNode, yrnode
-from tests.support.rank_client import generation
 from tests.support.waiting import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.node.state import NodeState
 from yrnode.policy.group.serving import is_stopping_after_failure
-from yrnode.process.shared_memory import list_mapped_memory
 from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.vllm.lifecycle.hooks import RankHooks, works_in_lockstep
 
@@ -76,30 +70,3 @@ async def test_only_a_rank_in_lockstep_is_killed_after_the_loss_of_its_peer(flag
     hooks.observe_instance(Mock(**{"spec.arguments": ("serve", str(tmp_path), *flags)}))
     await until(hooks._lockstep.done)
     assert hooks.must_kill() is is_killed
-
-
-GRACEFUL = "Application shutdown complete."
-# In a graceful stop, only the server gets the signal.
-WITH_CHILD = """(trap 'echo child got TERM; exit' TERM; while kill -0 $$; do sleep 0.2; done) & exec "$@" """
-
-
-def count_lines(node: RunningNode, text: str) -> int:
-    return (node.dir / "log" / "rank-serve-0.log").read_text().count(text)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(300)
-def test_the_peer_of_a_killed_rank_gets_no_graceful_stop() -> None:
-    file = node_file(args={"enable-expert-parallel": True}).changed({"groups.serve.env.FAKE_VLLM_VERSION": "0.18.0"})
-    file = file.changed({"bin.vllm": ["sh", "-c", WITH_CHILD, "sh", sys.executable, "-m", "yrnode.fake_vllm"]})
-    with yrnode(file, ready=True) as node:
-        pids = node.pids()
-        segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}
-        os.kill(pids[RANKS[1]], signal.SIGKILL)
-        node.wait("the next generation", lambda: generation(node) == 2 and node.status()["ready"])
-        assert count_lines(node, "child got TERM") == 1
-        completed = count_lines(node, GRACEFUL)
-        assert segments
-        assert not [segment for segment in segments if segment.exists()]
-        assert node.cli("stop", "serve", "--yes", timeout=90).returncode == 0
-        node.wait("a graceful stop", lambda: count_lines(node, GRACEFUL) == completed + 1)

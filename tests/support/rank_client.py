@@ -68,22 +68,6 @@ class Watched:
         assert (generation(self.node), self.node.pids()) == self.before, "something was restarted"
 
 
-def hang_and_recover(node: RunningNode, n: int, seconds: float) -> tuple[float, dict[str, Any]]:
-    """Wait for one group restart. Return the seconds until it was decided, and its event."""
-    began = time.monotonic()
-    node.wait("the bump", lambda: generation(node) > n, seconds)
-    took = time.monotonic() - began
-    bump = [e for e in node.events() if e["target"] == "serve" and e["type"] == "group-restarting"][-1]
-    node.wait_ready()
-    assert generation(node) == n + 1
-    if node.status()["groups"]["serve"]["failures"] == 2:
-        # A third failure would reach the restart limit. An operator's request resets the failure count.
-        assert node.cli("restart", "serve", "--yes").returncode == 0
-        node.wait("the restart", lambda: generation(node) > n + 1)
-        node.wait_ready()
-    return took, bump
-
-
 def wait_for_first_rounds(node: RunningNode, rank: str) -> None:
     def has_passed() -> bool:
         detail = node.component(rank).get("checks", {}).get("answers", {}).get("detail", "")

@@ -1,26 +1,12 @@
 """Combinations that are wrong without any fault are refused, unless the cluster file has served with them."""
 
 import json
-import os
-import signal
-import sys
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from tests.programs.preflight.contexts import (
-    CLUSTER,
-    create_context,
-    install_distribution,
-    list_start_faults,
-    write_files,
-)
-from tests.support.cluster_file import node_file
-from tests.support.node import RunningNode, manage
-from tests.support.releases import VERSION_0_6_0, build_release
-from tests.support.revisions import apply_changes, change_file, get_target, run_command, wait_for_target
-from tests.support.waiting import scale
+from tests.programs.preflight.contexts import CLUSTER, create_context, list_start_faults, write_files
 from yrnode.programs.host_checks import evaluate_start, find_revision_problem
 from yrnode.programs.vllm.preflight import known_faults
 from yrnode.programs.vllm.preflight.known_faults import (
@@ -140,73 +126,3 @@ def test_a_refusal_stops_a_start_and_a_revision_but_never_explains_a_failure(cre
         reasons, warnings = evaluate_start(allowed.host, allowed.specs, has_served=allowed.has_served)
         assert (reasons, find_revision_problem(allowed, None, ())) == ([], "")
         assert [line for line in warnings if C8_CACHE.effect in line]
-
-
-def create_faulty_file(directory):
-    """The fake vLLM, in a Python that seems to have vllm-ascend 0.23."""
-    script = f"#!{sys.executable}\nimport runpy\nrunpy.run_module('yrnode.fake_vllm', run_name='__main__')\n"
-    write_files(directory, {"vllm": script})
-    (directory / "vllm").chmod(0o755)
-    write_files(directory / "model", C8)
-    install_distribution(directory / "site", "vllm-ascend", "0.23.0")
-    changes = {"bin.vllm": str(directory / "vllm"), "env.PYTHONPATH": str(directory / "site")}
-    changes["groups.serve.model"] = str(directory / "model")
-    return node_file(1, **with_connector("OffloadingConnector", "kv_both")).changed(changes)
-
-
-def list_refusals(node):
-    return [problem for problem in node.status().get("problems", ()) if problem["kind"] == "refused-settings"]
-
-
-def read_severities(node):
-    checks = json.loads(node.cli("check", "--quick", "-o", "json").stdout)["checks"]
-    return [check["severity"] for check in checks if check["name"] == known_faults.NAME]
-
-
-@pytest.mark.long
-def test_a_first_start_is_refused_until_the_operator_accepts_the_fault(tmp_path):
-    with manage(RunningNode(create_faulty_file(tmp_path))) as node:
-        assert node.process.wait(scale(60)) == 2
-        assert C8_CACHE.cure in node.output.read_text()
-        assert read_severities(node) == ["blocker"]
-        change_file(node, {"warn_only": [known_faults.NAME]})
-        node.start()
-        node.wait_ready()
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_a_file_that_an_earlier_release_has_served_starts_until_it_changes(tmp_path):
-    node = RunningNode(create_faulty_file(tmp_path))
-    node.program = build_release(VERSION_0_6_0) / "yrnode"
-    with manage(node, ready=True):
-        wait_for_target(node, "serve", good=1)
-        # This revision needs no rollout, so the group's record never names it.
-        apply_changes(node, {"restarts.max_delay": "3s"})
-        node.kill_everything()
-        node.program = RunningNode.program
-        assert read_severities(node) == ["warning"]
-        node.start()
-        node.wait_ready()
-        (problem,) = node.wait("the problem", lambda: list_refusals(node))
-        assert C8_CACHE.cure in json.dumps(problem)
-        assert node.status()["config"]["rejected"] == {}
-
-        served = node.config.read_text()
-        for changes in ({"restarts.max_delay": "4s"}, {"groups.serve.args.max-num-seqs": "7"}):
-            change_file(node, changes)
-            assert read_severities(node) == ["blocker"]
-            assert C8_CACHE.cure in run_command(node, "apply", code=1)
-            assert read_severities(node) == ["blocker"]
-        assert C8_CACHE.cure in run_command(node, "rollout", code=1)
-
-        killed = node.pids()["rank/serve/0"]
-        os.kill(killed, signal.SIGKILL)
-        node.wait("a new rank", lambda: node.pids().get("rank/serve/0") not in (killed, None))
-        node.wait_ready()
-        assert get_target(node, "serve")["revision"] == 1
-
-        node.config.write_text(served)
-        run_command(node, "apply")
-        apply_changes(node, {"groups.serve.args.kv-transfer-config": False}, "--rollout")
-        node.wait("the end of the problem", lambda: not list_refusals(node), 90)

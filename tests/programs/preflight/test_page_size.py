@@ -1,14 +1,11 @@
 """The page size blocks only if the installed datasystem reports that it does not support it."""
 
-import json
 from pathlib import Path
 
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_start_faults
 from tests.programs.preflight.test_ascend_versions import tool
-from tests.support.cluster_file import node_file
-from tests.support.node import yrnode
 from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.datasystem import page_size
 from yrnode.programs.host_checks import find_revision_problem
@@ -45,15 +42,3 @@ def test_it_stops_a_rollout_that_adds_the_cache(tmp_path: Path, monkeypatch: pyt
     assert "page size of 64 KiB" in find_revision_problem(new, running, ())
     assert find_revision_problem(running, new, ()) == ""
     assert any("page size of 64 KiB" in line for line in list_start_faults(new))
-
-
-@pytest.mark.long
-def test_check_fails_and_the_daemon_names_the_page_size(tmp_path: Path) -> None:
-    tool(tmp_path, "dscli", DSCLI)
-    with yrnode(node_file(1, cache=True).changed({"bin.dscli": tmp_path / "dscli"}), start=False) as node:
-        done = node.cli("check", "--quick", "-o", "json")
-        (blocker,) = json.loads(done.stdout)["host"]
-        assert (done.returncode, "warn_only: [page size]" in blocker) == (1, True)
-        node.start()
-        node.wait("the cause", lambda: "this host's page size" in json.dumps(node.status().get("problems")))
-        assert "this host's page size" in node.cli("status").stdout

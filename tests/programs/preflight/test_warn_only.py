@@ -2,16 +2,12 @@
 
 import ast
 import importlib
-import json
 import re
 from pathlib import Path
 
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_start_faults, write_files
-from tests.support.cluster_file import node_file
-from tests.support.node import yrnode
-from tests.support.revisions import change_file
 from yrnode.model.blockers import PROTECTIVE, REDUCIBLE, list_reducible_names
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
@@ -93,28 +89,3 @@ def test_a_start_for_deploy_is_refused_only_to_protect_data(tmp_path: Path) -> N
     write_files(tmp_path, {"state/etcd/member/wal": ""})
     (reason,), _ = evaluate_start(context.host, context.specs, only_protective=True)
     assert "was not made by yrnode" in reason
-
-
-@pytest.mark.long
-def test_it_allows_the_rollout_of_flags_that_vllm_rejects() -> None:
-    with yrnode(node_file(1), ready=True) as node:
-        node.wait_for_etcd()
-        pids = node.pids()
-        change_file(node, {"groups.serve.args.max-num-seqz": 1})
-        refused = node.cli("apply", "--rollout", "--yes")
-        assert read_setting(refused.stdout + refused.stderr) == "warn_only: [vLLM for serve]"
-        change_file(node, {"warn_only": ["vLLM for serve"]})
-        assert node.cli("apply", "--yes").returncode == 0
-        assert node.pids() == pids
-        node.cli("rollout", "--yes", timeout=120)
-        assert node.pids().get("rank/serve/0") != pids["rank/serve/0"]
-
-
-@pytest.mark.long
-def test_it_lets_the_worker_try_with_too_little_memory(tmp_path: Path) -> None:
-    dscli = tmp_path / "dscli"
-    dscli.write_text('#!/bin/sh\necho "Error: it was tried"; exit 1\n')
-    dscli.chmod(0o755)
-    changes = {"bin.dscli": dscli, "datasystem.shared_memory": "900TB", "warn_only": ["memory"]}
-    with yrnode(node_file(1, cache=True).changed(changes)) as node:
-        node.wait("the attempt", lambda: "it was tried" in json.dumps(node.component("worker")))

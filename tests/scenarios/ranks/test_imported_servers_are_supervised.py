@@ -1,6 +1,6 @@
 """Imported servers that need special checks, and the master of a pool, are supervised on one real node.
 
-test_four_rules.py has the server that sleeps.
+test_a_rank_is_busy_or_hangs.py has the server that sleeps.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from functools import partial
 
 import pytest
 
+from tests.scenarios.ranks.observations import get_generation, wait_for_new_process
 from tests.support.cluster_file import ClusterFile, address, free_everywhere
 from tests.support.crowd import crowd
 from tests.support.deployments import copy_deployment, run_command
 from tests.support.node import yrnode
 from tests.support.rank_client import check
-from tests.support.waiting import scale
+from tests.support.shared_stack import shared_stack
+from tests.support.waiting import scale, scale_timeout
 
 pytestmark = pytest.mark.long
 KINDS = ("check-encoder", "check-listen-address", "check-no-stats", "check-pooling", "pool-service")
@@ -35,8 +37,8 @@ REQUESTS = {
     "check-no-stats": ("completions", {"prompt": "a text", "max_tokens": 4}),
 }
 CHECKS = {
-    "rank.progress": {"period": "500ms", "stall_timeout": "10s"},
-    "rank.canary": {"timeout": "3s"},
+    "rank.progress": {"period": "500ms", "stall_timeout": scale_timeout(6)},
+    "rank.canary": {"timeout": scale_timeout(2)},
     "rank.answers": {"mode": "off"},
 }
 
@@ -51,7 +53,7 @@ def first_port():
     return free_everywhere(2, len(KINDS) + 4)
 
 
-@pytest.fixture(scope="module")
+@shared_stack
 def node(directory, first_port):
     """Each group has the name of its kind."""
     etcd, peer, api, master = range(first_port + len(KINDS), first_port + len(KINDS) + 4)
@@ -78,12 +80,7 @@ def node(directory, first_port):
     file |= {"env_from": [], "bin": {"vllm": ["python", "-m", "yrnode.fake_vllm"]}, "checks": CHECKS}
     file |= {f"{kind}_dir": f"./{kind}" for kind in ("state", "run", "log")}
     with yrnode(file.changed({"api.listen": f"127.0.0.1:{api}"})) as node:
-        node.wait_ready(240)
         yield node
-
-
-def get_generation(node, kind):
-    return node.status()["groups"][kind]["generation"]
 
 
 def test_the_master_starts_before_its_rank_and_again_after_an_exit(node):
@@ -91,9 +88,9 @@ def test_the_master_starts_before_its_rank_and_again_after_an_exit(node):
     ready = node.wait_for_event("service/master", "ready")
     assert ready["seq"] < node.wait_for_event("rank/pool-service/0", "starting")["seq"]
     assert check(node, "health", "service/master")[0] == "ok"
-    old = node.pids()["service/master"]
-    os.kill(old, signal.SIGKILL)
-    node.wait("a new master", lambda: (c := node.component("service/master"))["state"] == "ready" and c["pid"] != old)
+    pid = node.pids()["service/master"]
+    os.kill(pid, signal.SIGKILL)
+    wait_for_new_process(node, "service/master", pid)
 
 
 def test_a_server_restarts_only_when_its_engine_hangs(node, directory, first_port):

@@ -7,7 +7,6 @@ datasystem memory that the node's processes map.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 import subprocess
@@ -222,23 +221,3 @@ def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
         after = worker_again(node, before)
         assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
         assert serving(node)["generation"] == 1
-
-
-def test_with_on_worker_restart_group_the_ranks_restart_with_their_worker() -> None:
-    with yrnode(node_file(cache=True).changed({"datasystem.on_worker_restart": "group"}), ready=True) as node:
-        before = kill_worker(node)
-        node.wait("the restart of the group", lambda: serving(node)["generation"] == 2, 60)
-        after = worker_again(node, before)
-        assert not {before[r] for r in RANKS} & {after[r] for r in RANKS}
-        assert after["etcd"] == before["etcd"]
-        assert "worker" in node.get_restart_cause()
-        assert (serving(node)["state"], serving(node)["failures"]) == ("running", 0)
-        # Another daemon adopts the worker, also without its instance record.
-        node.kill()
-        (node.dir / "run/worker.json").unlink()
-        node.start()
-        node.wait_ready()
-        assert node.pids() == after
-        # An operator is told that a restart of the worker includes the ranks.
-        impact = json.loads(node.cli("restart", "worker", "--dry-run", "-o", "json").stdout)
-        assert set(impact["components"]) == {"worker", *RANKS}

@@ -7,7 +7,7 @@ from bench.outages.evaluation import evaluate
 from bench.outages.faults import FAULTS
 from bench.outages.trial import Run, run_trial
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 
 async def test_faults_are_cured_and_nothing_that_works_is_restarted():
