@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.interface.described_json import list_violations
 from tests.support.cluster_file import node_file
 from tests.support.node import BIN, RunningNode, yrnode
 from yrnode.cli.main import COMMANDS
@@ -130,7 +132,8 @@ def test_no_command_imports_foreign_modules(foreign: Foreign, node: RunningNode)
 
 
 @pytest.mark.long
-def test_the_demo_imports_no_foreign_modules(foreign: Foreign) -> None:
-    argv = [str(BIN / "python"), "-I", str(BIN / "yrnode"), "demo", "--once"]
+def test_the_demo_imports_no_foreign_modules_and_its_report_matches_the_schema(foreign: Foreign) -> None:
+    argv = [str(BIN / "python"), "-I", str(BIN / "yrnode"), "demo", "--once", "-o", "json"]
     done = foreign.run(argv, 110, PYTHONPATH=str(foreign.dir))
     assert (done.returncode, foreign.imported) == (0, ""), done.stderr
+    assert not list_violations("demo --once", [json.loads(done.stdout)])

@@ -26,7 +26,6 @@ from tests.support.cluster_file import (
 from tests.support.node import RunningNode
 from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
-from tests.support.waiting import scale
 from yrnode.api.request_types import DRILLS
 
 SCRIPTS = Path(__file__).parents[1] / "importer/scripts/a3"
@@ -99,7 +98,6 @@ class Scenario:
             if self._spare.process:
                 self._spare.kill()
             self.cluster.close()
-        self._keep_output("demo --once", self._execute("demo", "--once", "-o", "json"))
         return self
 
     def _read_files(self):
@@ -225,10 +223,6 @@ class Scenario:
 
     def _set_seed(self, seed):
         change_file(self.node, {"groups.p.args.seed": seed, "groups.d.args.seed": seed})
-
-    def _execute(self, *words):
-        argv = [self.node.program, *words]
-        return subprocess.run(argv, capture_output=True, text=True, timeout=scale(TIMEOUT_S), check=False)
 
     def _run(self, subject, command=None, codes=(0, 1)):
         words = (command or subject).split()
