@@ -14,7 +14,7 @@ from tests.support import etcd_nodes, rank_client, vllm
 from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
 from tests.support.cluster_file import DEFAULT_WORKER_TIMES, REMOVED, address
 from tests.support.etcd import ETCD
-from tests.support.node import BIN
+from tests.support.node import BIN, CACHE_COMPONENTS
 from tests.support.revisions import get_target, read_command_line, run_command
 
 pytestmark = [
@@ -116,7 +116,8 @@ def replace_node_with_worker(c: ChangingCluster) -> None:
     c.wait_for_target("cache", pending=False)
     assert "cache" not in run_command(c["n2"], "rollout")
     assert c.pids()["n0 worker"] == worker
-    assert c.pids().keys() == {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n2 worker", "n2 rank/serve/1"}
+    of_first_node = {f"n0 {name}" for name in ("etcd", *CACHE_COMPONENTS, "rank/serve/0")}
+    assert c.pids().keys() == {*of_first_node, "n2 worker", "n2 rank/serve/1"}
     assert rank_client.ask(f"http://{address(2)}:{c.port}", 60)["choices"]
 
 
