@@ -48,7 +48,7 @@ FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.don
 # They depend most on the standard library: processes, the CLI's help, and a real daemon with its relay.
 LATEST_PYTHON_TESTS := tests/process/test_*.py tests/cli/test_cli_help.py \
 	tests/node/test_read_ahead.py::test_files_are_opened_as_the_user_of_the_ranks \
-	tests/relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon
+	tests/scenarios/clients/test_router_behind_the_relay.py::test_a_stream_survives_its_rank_its_router_and_the_daemon
 OTHER_VERSIONS := datasystem-0.6.3 datasystem-0.8.0 datasystem-0.8.1 conda-3.10 conda-3.12 conda-3.13 conda-3.14 etcd
 
 # Filters of a lock. A marker cannot name glibc, so the first one selects the earlier datasystem for every Python.

@@ -195,7 +195,7 @@ EFFECTS = [
         "node/runner/port_filter.py",
         "if not is_present or rules != self._installed:",
         "if rules != self._installed:",
-        ["tests/node/test_port_filter.py::test_only_the_cluster_reaches_the_inner_ports"],
+        ["tests/scenarios/operating/test_keeping_strangers_out.py::test_only_the_cluster_reaches_the_inner_ports"],
     ),
     Mutant(
         "a changed timeout of a check never takes effect",
@@ -214,7 +214,10 @@ EFFECTS = [
         "node/daemon/restore.py",
         "    node_state.escalation = persisted_state.load_escalation()\n",
         "",
-        ["tests/health/test_escalation.py::test_a_router_that_passes_nothing_on_is_the_only_one_to_restart"],
+        [
+            "tests/scenarios/ranks/test_prefill_or_decode_fails.py"
+            "::test_a_router_that_passes_nothing_on_is_the_only_one_to_restart"
+        ],
     ),
     Mutant(
         "a replica that generates nonsense keeps its clients",
@@ -222,7 +225,10 @@ EFFECTS = [
         "node/daemon/supervisor.py",
         "self.node_state.collapses = update_collapses(snapshot)",
         "update_collapses(snapshot)",
-        ["tests/health/test_collapsed_replicas.py::test_a_collapsed_replica_restarts_once_and_then_stays_out"],
+        [
+            "tests/scenarios/ranks/test_a_replica_gives_wrong_answers.py"
+            "::test_a_collapsed_replica_restarts_once_and_then_stays_out"
+        ],
     ),
     Mutant(
         "a drain cuts off the requests of a rank",
@@ -230,7 +236,7 @@ EFFECTS = [
         "node/routing/draining.py",
         "return _sum_counts([awaited, await count_unfinished_requests(http, rank.url, REQUEST_TIMEOUT_S)])",
         "return _sum_counts([awaited])",
-        ["tests/node/test_drain.py::test_pending_requests_are_finished_before_the_node_stops"],
+        ["tests/scenarios/clients/test_drained_node.py::test_pending_requests_are_finished_before_the_node_stops"],
     ),
     Mutant(
         "etcd never gets back the named keys that it has lost",
@@ -238,7 +244,7 @@ EFFECTS = [
         "node/key_sync.py",
         "if unwritten and state.cluster_synced:",
         "if unwritten and not state.cluster_synced:",
-        ["tests/node/test_named_keys.py::test_a_revoked_key_among_a_thousand_stays_revoked"],
+        ["tests/scenarios/clients/test_named_keys.py::test_a_revoked_key_among_a_thousand_stays_revoked"],
     ),
     Mutant(
         "a standby is never used, so each restart is slow",
@@ -254,7 +260,10 @@ EFFECTS = [
         "node/runner/component_runner.py",
         "        await _dismiss(earlier)\n",
         "",
-        ["tests/relay/test_restarts.py::test_a_rollout_keeps_the_streams_and_a_failed_successor_changes_nothing"],
+        [
+            "tests/scenarios/clients/test_relay_restarts.py"
+            "::test_a_rollout_keeps_the_streams_and_a_failed_successor_changes_nothing"
+        ],
     ),
     Mutant(
         "the address stays on a node that cannot serve",
@@ -263,8 +272,9 @@ EFFECTS = [
         "directory / WITHDRAWN_FILE, not may_hold)",
         "directory / WITHDRAWN_FILE, False)",
         [
-            "tests/node/test_router_address.py::test_a_planned_reboot_of_the_holder_costs_no_request",
-            "tests/node/test_router_address.py"
+            "tests/scenarios/clients/test_routers_with_one_address.py"
+            "::test_a_planned_reboot_of_the_holder_costs_no_request",
+            "tests/scenarios/clients/test_routers_with_one_address.py"
             "::test_the_kept_port_of_a_relay_that_does_not_return_does_not_keep_the_address",
             "tests/incidents/test_router_rows.py::test_another_node_takes_the_address",
         ],
@@ -276,9 +286,9 @@ EFFECTS = [
         '                "--initial-cluster-state=new": JOIN_FLAG,\n',
         "",
         [
-            "tests/node/test_etcd_members.py"
+            "tests/scenarios/cluster/test_members_of_etcd_are_lost.py"
             "::test_a_reinstalled_node_creates_no_second_cluster_while_the_others_are_off",
-            "tests/node/revisions/test_etcd_and_cache_changes.py::test_three_members_of_etcd_change",
+            "tests/scenarios/cluster/test_etcd_and_the_cache_are_reconfigured.py::test_three_members_of_etcd_change",
         ],
     ),
     Mutant(
@@ -295,7 +305,10 @@ EFFECTS = [
         "programs/datasystem/hooks.py",
         "return spec if find_cache_keys(spec.env) is None else add_hook(spec, spec.working_dir / _HOOK_DIRECTORY)",
         "return spec",
-        ["tests/node/test_cache_keys.py::test_only_the_cluster_and_a_program_with_its_file_use_the_workers"],
+        [
+            "tests/scenarios/cluster/test_programs_use_the_cache.py"
+            "::test_only_the_cluster_and_a_program_with_its_file_use_the_workers"
+        ],
     ),
     Mutant(
         "damaged compiled files fail every start",
@@ -303,7 +316,10 @@ EFFECTS = [
         "programs/vllm/lifecycle/hooks.py",
         "group is not None and must_recompile(group.record))",
         "False)",
-        ["tests/health/test_failed_starts.py::test_damaged_files_and_then_a_changed_host"],
+        [
+            "tests/scenarios/ranks/test_a_start_is_interrupted_or_fails.py"
+            "::test_damaged_compiled_files_are_avoided_and_a_changed_host_is_named"
+        ],
     ),
     Mutant(
         "a single node does not replace its damaged certificate",
@@ -312,7 +328,7 @@ EFFECTS = [
         "(cluster.has_one_node or lacks_default_certificates(cluster))",
         "lacks_default_certificates(cluster)",
         [
-            "tests/node/test_default_certificates.py"
+            "tests/scenarios/cluster/test_a_new_etcd_has_certificates.py"
             "::test_a_single_node_creates_its_own_and_keeps_them_through_a_rollback"
         ],
     ),
@@ -330,7 +346,10 @@ EFFECTS = [
         "node/reporting/resource_monitor.py",
         "        record_uses(state, uses)\n",
         "",
-        ["tests/health/test_repeats_and_leaks.py::test_a_rank_that_leaks_descriptors_is_named_while_it_still_works"],
+        [
+            "tests/scenarios/ranks/test_a_rank_crashes.py"
+            "::test_a_rank_that_leaks_descriptors_is_named_while_it_still_works"
+        ],
     ),
     Mutant(
         "the usage of a wiped node is lost",
@@ -338,7 +357,7 @@ EFFECTS = [
         "features/requests/feature.py",
         '            background.start_task("usage copies", self._copy_entries),\n',
         "",
-        ["tests/node/test_usage_copies.py::test_a_wiped_node_gets_its_usage_back"],
+        ["tests/scenarios/operating/test_keeping_records.py::test_a_wiped_node_gets_its_usage_back"],
     ),
     Mutant(
         "a crashed process of the relay is not replaced",
@@ -346,7 +365,10 @@ EFFECTS = [
         "relay/__main__.py",
         "        self._shared.replacements[number] += 1\n        self._fork(number)\n",
         "        self._shared.replacements[number] += 1\n",
-        ["tests/relay/test_restarts.py::test_a_crashed_process_is_replaced_alone_even_without_the_daemon"],
+        [
+            "tests/scenarios/clients/test_crashing_relay.py"
+            "::test_a_crashed_process_is_replaced_alone_even_without_the_daemon"
+        ],
     ),
     Mutant(
         "a removal leaves the nftables tables on the hosts",

@@ -131,7 +131,8 @@ SUBJECTS = {
         commands=(DEMO,),
         tests=(
             "node/test_one_node.py::test_a_killed_worker_restarts_alone",
-            "node/test_cache_keys.py::test_only_the_cluster_and_a_program_with_its_file_use_the_workers",
+            "scenarios/cluster/test_programs_use_the_cache.py"
+            "::test_only_the_cluster_and_a_program_with_its_file_use_the_workers",
         ),
     ),
     "libraries": Subject(
@@ -141,13 +142,21 @@ SUBJECTS = {
         tests=(
             "store/test_tls_and_users.py",
             "relay/test_tls.py",
-            "relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon",
+            "scenarios/clients/test_relay_restarts.py"
+            "::test_a_bad_certificate_is_reported_and_a_renewed_one_needs_no_restart",
+            "scenarios/clients/test_router_behind_the_relay.py"
+            "::test_a_stream_survives_its_rank_its_router_and_the_daemon",
         ),
     ),
     "clients": Subject(
         partial(upgrade_packages, ".venv", "anthropic", "openai", "etcd3", "protobuf", "grpcio"),
         changed=(PINNED,),
-        tests=("relay/test_apis.py", "store/test_etcd3.py"),
+        tests=(
+            "relay/test_apis.py",
+            "store/test_etcd3.py",
+            "scenarios/clients/test_relay_restarts.py"
+            "::test_the_packages_lose_no_stream_when_both_replicas_are_killed",
+        ),
     ),
     "tools": Subject(
         partial(upgrade_packages, ".venv", *TOOLS.split()),
@@ -166,8 +175,10 @@ SUBJECTS = {
         changed=(".vllm-router",),
         needs=(".vllm-router/bin/vllm-router",),
         tests=(
-            "node/test_vllm_router.py::test_the_router_gets_prefill_and_decode_ranks_with_their_roles[pinned]",
-            "node/test_router_replicas.py::test_vllm_router_loses_no_request_while_the_groups_restart_in_turn",
+            "scenarios/clients/test_vllm_router.py"
+            "::test_the_router_gets_prefill_and_decode_ranks_with_their_roles[pinned]",
+            "scenarios/clients/test_replicas_behind_vllm_router.py"
+            "::test_no_request_is_lost_while_the_groups_restart_in_turn",
         ),
     ),
     "litellm": Subject(

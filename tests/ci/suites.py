@@ -31,7 +31,7 @@ LARGE_INSTALLATIONS = {
     "vllm": "vllm-lab",
     "arm": "arm-package",
     "tests/versions/test_other_versions.py": "other-versions",
-    "tests/node/test_vllm_router.py": ".versions/vllm-router-0.2.0/.done",
+    "tests/scenarios/clients/test_vllm_router.py": ".versions/vllm-router-0.2.0/.done",
     "tests/relay/test_behind_litellm.py": ".versions/litellm-1.117.1/.done",
     "tests/ascend/test_real_agents.py": "coding-agents",
     "tests/ascend/test_pool_loads.py": "mooncake",

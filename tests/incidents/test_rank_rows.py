@@ -17,14 +17,16 @@ from tests.support.cluster_file import NO_PROBES
 from tests.support.prometheus import Prometheus
 from tests.support.rank_client import check, wait_for_first_rounds
 from tests.support.revisions import change_file
+from tests.support.waiting import scale, scale_timeout
 from yrnode.config.load import load_cluster
 from yrnode.programs.vllm.lifecycle.group_members import READ_PERIOD_S
 
+STALL_LIMIT_S, TEST_TIMEOUT_S = 12, 4
 SETTINGS = Settings(
     {
-        ("checks", "rank.progress"): {"period": "500ms", "stall_timeout": "12s"},
-        ("checks", "rank.canary"): {"period": "4s", "timeout": "4s"},
-        ("checks", "rank.cache"): {"period": "4s", "timeout": "4s"},
+        ("checks", "rank.progress"): {"period": "500ms", "stall_timeout": scale_timeout(STALL_LIMIT_S)},
+        ("checks", "rank.canary"): {"period": "4s", "timeout": scale_timeout(TEST_TIMEOUT_S)},
+        ("checks", "rank.cache"): {"period": "4s", "timeout": scale_timeout(TEST_TIMEOUT_S)},
     },
     checks=NO_PROBES,
 )
@@ -86,8 +88,8 @@ def test_a_busy_rank_without_progress(lab: ObservedMachines) -> None:
     lab.expect_recovery("n0 rank/prefill/0")
     # It names both limits of SETTINGS.
     cause = lab["n0"].get_restart_cause("prefill")
-    assert int(re.findall(r"no progress for (\d+)", cause)[0]) >= 12
-    assert "no token within 4 s" in cause
+    assert int(re.findall(r"no progress for (\d+)", cause)[0]) >= int(scale(STALL_LIMIT_S))
+    assert f"no token within {scale(TEST_TIMEOUT_S):g} s" in cause
 
 
 @row("the memory of an NPU is still in use")
