@@ -27,7 +27,7 @@ settings.register_profile("random", settings.get_profile("yrnode"), derandomize=
 settings.load_profile("yrnode")
 
 # Otherwise one of these would still run after all other workers have finished.
-LONGEST_FIRST = ("simulation/", "node/revisions/", "node/", "store/", "fake_vllm/", "systemd/", "demo/")
+LONGEST_FIRST = ("simulation/", "relay/", "node/revisions/", "node/", "store/", "fake_vllm/", "cli/")
 FAST_TIMEOUT_S = 120
 LONG_TIMEOUT_S = 600
 """For a test that is not fast. Each of its waits has a deadline, and the limit of fast tests is below their sum."""
