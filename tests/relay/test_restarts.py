@@ -1,4 +1,4 @@
-"""Larger repetitions of tests/scenarios/clients/test_relay_restarts.py, and one in front of vllm-router."""
+"""A node's only relay restarts under load: at full size, with pauses, and in front of vllm-router."""
 
 import asyncio
 import contextlib
@@ -15,14 +15,14 @@ from tests.support.relayed_node import FAKE, relayed
 from tests.support.restart_load import restart_under_load
 from tests.support.sdk_clients import KEY
 
-pytestmark = [pytest.mark.long, pytest.mark.release]
+pytestmark = pytest.mark.long
 GROUP = {**FAKE, "args": {**FAKE["args"], "max-num-seqs": 256}}
 
 
 @pytest.mark.parametrize(
     ("restarts", "streams", "tokens", "rate"),
     [
-        pytest.param(10, 50, 600, 20, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+        pytest.param(10, 50, 600, 20, marks=[pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(900)]),
     ],
     ids=["full"],
 )

@@ -256,7 +256,7 @@ def test_a_single_node_keeps_its_revocations_through_faults_of_its_files(tmp_pat
     "create_file",
     [
         two_replicas,
-        pytest.param(split, marks=pytest.mark.release),
+        split,
         lambda: connect_stages(split(kind="relay")).changed(
             {"groups.p.args.api-key": "of-p", "groups.d.args.api-key": "of-d"}
         ),
