@@ -6,12 +6,12 @@ import signal
 
 import pytest
 
-from tests.scenarios.clients.serving_node import is_whole, serving
+from tests.scenarios.clients.serving_node import SHORT, is_whole, serving
 from tests.support.cluster_file import address
 from tests.support.relay import read_stream
-from tests.support.relay_processes import have_ended, list_relay_processes
+from tests.support.relay_processes import have_ended, killing_successors, list_relay_processes
 from tests.support.relayed_node import COMMAND, FAKE
-from tests.support.revisions import read_file
+from tests.support.revisions import SHORT_TRAFFIC_CHECK, read_file
 from tests.support.shared_stack import shared_stack
 from tests.support.waiting import until
 
@@ -74,8 +74,11 @@ async def test_a_stream_survives_its_rank_its_router_and_the_daemon(node, http):
     assert not [path for path in node.dir.rglob("*") if path.is_file() and b"secret prompt" in path.read_bytes()]
 
 
-async def test_a_rollout_of_the_relay_keeps_a_stream_that_the_router_has(node, http):
-    earlier = list_relay_processes(node, "relay")
+async def test_a_rollout_of_the_relay_keeps_a_stream_and_a_failed_successor_changes_nothing(node, http):
+    async def list_gaps():
+        return json.loads(await node.call("requests", "-o", "json"))["gaps"]
+
+    earlier, gaps = list_relay_processes(node, "relay"), await list_gaps()
     # The earlier relay would wait for further requests on a kept connection.
     stream = await node.begin_stream(http, headers={"Connection": "close"})
     await node.roll_out({"router.relay.processes": 1})
@@ -85,6 +88,19 @@ async def test_a_rollout_of_the_relay_keeps_a_stream_that_the_router_has(node, h
     # The counts begin again with the successor.
     node.wait("its count", lambda: node.read_counts()["answered"] == 1)
     assert node.read_counts()["resumed"] == 0
+
+    pids = node.pids()
+    stream = await node.begin_stream(http, headers={"Connection": "close"})
+    with killing_successors(node):
+        output = await node.call("restart", "relay", "--yes", code=1)
+        assert "killed by SIGKILL; the previous relay keeps serving" in output
+        assert "the previous relay keeps serving" in await node.roll_out({"router.relay.processes": 2}, code=1)
+    assert is_whole(await stream)
+    assert node.pids() == pids
+    assert await list_gaps() == gaps
+    assert is_whole(await read_stream(http, node.url, SHORT, headers={"Connection": "close"}), SHORT)
+    await node.call("rollout", "router", SHORT_TRAFFIC_CHECK, "--yes")
+    assert len(list_relay_processes(node, "relay")) == 1 + 2
 
 
 def test_a_dead_relay_is_an_incident_and_restarts_alone(node):
