@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
@@ -16,7 +17,7 @@ import pytest
 from tests.support.accounts import closed_directory, users_of
 from tests.support.certs import make_certs
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import ClusterFile, address, cluster_file, node_file
+from tests.support.cluster_file import DEFAULT_WORKER_TIMES, ClusterFile, address, cluster_file, node_file
 from tests.support.etcd import ETCD_35, ETCDCTL, PASSWORD, enable_auth, find_executable, post, start_etcd
 from tests.support.node import BIN, RunningNode, manage, read_existing, yrnode
 from tests.support.releases import use_datasystem
@@ -137,16 +138,22 @@ class NodeWithCerts(RunningNode):
         self._which = ("--config", str(self.config), "--node", name)
 
 
-@shared_stack
-def cluster() -> Iterator[RunningCluster]:
-    """Two nodes with the certificates of `yrnode certs`."""
-    file = cluster_file(2).changed({"etcd.tls": "./certs", "bin.etcd": ETCD})
+@contextlib.contextmanager
+def start_with_certificates(file: ClusterFile) -> Iterator[RunningCluster]:
+    """Start the nodes with the certificates of `yrnode certs`."""
+    file = file.changed({"etcd.tls": "./certs", "bin.etcd": ETCD})
     if ETCD_USER:
         file = file.changed({"etcd.user": ETCD_USER})
-    with manage(RunningCluster(file, ["n0", "n1"], NodeWithCerts), start=False) as found:
+    with manage(RunningCluster(file, list(file["nodes"]), NodeWithCerts), start=False) as found:
         found.dir.chmod(0o711)
         copy_certificates(found)
         found.start()
+        yield found
+
+
+@shared_stack
+def cluster() -> Iterator[RunningCluster]:
+    with start_with_certificates(cluster_file(2)) as found:
         yield found
 
 
@@ -176,6 +183,31 @@ def etcdctl(cluster: RunningCluster, *words: str) -> subprocess.CompletedProcess
     return subprocess.run([*command, "put", "a", "b"], capture_output=True, text=True, timeout=scale(20), check=False)
 
 
+def check_replaced_certificates(cluster: RunningCluster) -> None:
+    """Replace all keys, so that the old certificates no longer work. The nodes must be ready with the same ranks."""
+    shutil.rmtree(cluster.dir / "n0/ca")
+    copy_certificates(cluster)
+    before = cluster.pids()
+    assert cluster["n0"].cli("restart", "etcd", "--yes").returncode == 0
+    cluster.wait("a new etcd", lambda: cluster["n0"].pids().get("etcd") not in (None, before["n0 etcd"]))
+    cluster.wait_ready()
+    cluster.wait(
+        "etcd on all nodes", lambda: all(node.status()["etcd"]["available"] for node in cluster.nodes.values())
+    )
+    assert cluster.pids("rank") == {name: pid for name, pid in before.items() if "rank" in name}
+
+
+def test_a_key_of_one_worker_is_read_from_the_other_and_both_are_ready_with_replaced_certificates() -> None:
+    with start_with_certificates(cluster_file(2, cache=True).changed(DEFAULT_WORKER_TIMES)) as nodes:
+        nodes.wait_ready()
+        done = nodes["n0"].cli("kv-check", "--count", "4", "-o", "json")
+        assert done.returncode == 0, done.stderr + done.stdout
+        check_replaced_certificates(nodes)
+        # A worker with replaced certificates cannot reach etcd, and would use its whole grace period.
+        for node in nodes.nodes.values():
+            node.kill_everything()
+
+
 def test_only_clients_with_a_certificate_can_write(cluster: RunningCluster) -> None:
     own = cluster.dir / "n1/certs"
     assert curl(cluster) != 0
@@ -191,14 +223,4 @@ def test_etcd_reads_its_key_as_its_own_user(cluster: RunningCluster) -> None:
 
 
 def test_replaced_certificates_are_used_without_a_new_daemon(cluster: RunningCluster) -> None:
-    """All keys are new, so the old certificates no longer work."""
-    shutil.rmtree(cluster.dir / "n0/ca")
-    copy_certificates(cluster)
-    before = cluster.pids()
-    assert cluster["n0"].cli("restart", "etcd", "--yes").returncode == 0
-    cluster.wait("a new etcd", lambda: cluster["n0"].pids().get("etcd") not in (None, before["n0 etcd"]))
-    cluster.wait_ready()
-    cluster.wait(
-        "etcd on all nodes", lambda: all(node.status()["etcd"]["available"] for node in cluster.nodes.values())
-    )
-    assert cluster.pids("rank") == {name: pid for name, pid in before.items() if "rank" in name}
+    check_replaced_certificates(cluster)
