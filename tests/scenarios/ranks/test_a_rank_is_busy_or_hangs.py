@@ -20,7 +20,8 @@ from tests.scenarios.ranks.observations import (
     list_events_after,
     wait_for_generation,
 )
-from tests.support.cluster_file import NO_PROBES, node_file
+from tests.support.cluster import cluster
+from tests.support.cluster_file import NO_PROBES, cluster_file, node_file
 from tests.support.counting_client import open_request
 from tests.support.crowd import crowd
 from tests.support.node import open_url, yrnode
@@ -41,6 +42,8 @@ CHECKS = {
     **NO_PROBES,
 }
 SEATS, TOKEN_S, PREFILL_RATE = 2, 0.05, 500
+ONE_STEP = {"max-num-batched-tokens": "200k", "max-model-len": "200k", "fake-prefill-rate": PREFILL_RATE}
+"""The flags with which a rank computes any prompt in a single step."""
 IMPATIENT_S = 2
 """The timeout of clients that come and go."""
 
@@ -71,6 +74,22 @@ def test_a_prefill_of_many_steps_fails_no_check(node):
         answer = ask(url(node), scale(60), prompt=create_prompt(LONG_WORK_S), max_tokens=1)
     assert answer["usage"]["prompt_tokens"] >= LONG_WORK_S * PREFILL_RATE
     assert watched.failed == set()
+
+
+def test_a_saturated_rank_fails_no_check(node):
+    """The last clients wait in its queue for longer than the stall limit."""
+    turns = 3
+    clients, tokens = turns * SEATS, math.ceil(LONG_WORK_S / (turns - 1) / TOKEN_S)
+
+    def has_queue():
+        in_flight = re.match(r"(\d+) in flight", check(node, "progress", FIRST)[1])
+        return in_flight and int(in_flight[1]) > SEATS
+
+    with Watched(node) as watched, ThreadPoolExecutor(clients) as pool:
+        answers = [pool.submit(ask, url(node, FIRST), scale(120), max_tokens=tokens) for _ in range(clients)]
+        node.wait("a queue", has_queue)
+        assert [answer.result()["usage"]["completion_tokens"] for answer in answers] == [tokens] * clients
+    assert [failure for failure in watched.failed if failure.startswith(FIRST)] == []
 
 
 def test_a_full_rank_fails_no_check_and_one_that_waits_for_it_is_not_restarted(node):
@@ -131,9 +150,8 @@ def test_errors_restart_the_group_and_so_does_a_freeze_in_the_next_start(node, f
 
 
 def test_a_step_beyond_the_limit_causes_one_restart_with_stacks_and_is_then_answered(tmp_path):
-    one_step = {"max-num-batched-tokens": "200k", "max-model-len": "200k", "fake-prefill-rate": PREFILL_RATE}
     file = node_file(
-        args={**one_step, "shutdown-timeout": 1},
+        args={**ONE_STEP, "shutdown-timeout": 1},
         checks={**CHECKS, "rank.generate": {"period": "1s", "timeout": scale_timeout(1)}},
         bin={"vllm": install_fake_vllm(tmp_path, "0.35.0")},
     )
@@ -162,3 +180,21 @@ def test_a_step_beyond_the_limit_causes_one_restart_with_stacks_and_is_then_answ
         assert ask(url(node), scale(90), prompt=prompt, max_tokens=1)["choices"][0]["finish_reason"] == "length"
         assert get_generation(node) == 2
         node.wait("no failure without the endpoint", lambda: "this vLLM has no" in check(node, "generate")[1])
+
+
+def test_the_doubled_limit_reaches_another_node():
+    with cluster(cluster_file(2, args={**ONE_STEP, "shutdown-timeout": 1}, checks=CHECKS), 2, ready=True) as nodes:
+        first, other = nodes["n0"], nodes["n1"]
+        with open_request(url(first, FIRST), prompt=create_prompt(prefill_s=200), max_tokens=1):
+            nodes.wait("the restart", lambda: nodes.get_generations() == {(2, "running")}, 90)
+        nodes.wait_ready()
+        assert f"the next limit is {2 * scale(STALL_LIMIT_S):.0f} s" in other.get_restart_cause()
+
+        # The next attempt reaches the other node, whose new daemon has not seen the stall.
+        other.kill()
+        other.start()
+        nodes.wait_ready()
+        nodes.wait("the checks", lambda: check(other, "health")[0] == check(other, "progress")[0] == "ok")
+        prompt = create_prompt(prefill_s=1.5 * scale(STALL_LIMIT_S))
+        assert ask(url(other), scale(90), prompt=prompt, max_tokens=1)["choices"][0]["finish_reason"] == "length"
+        assert nodes.get_running_generation() == 2
