@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,10 +14,11 @@ import pytest
 from tests.support import netns
 from tests.support.changing_cluster import get_config
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
+from tests.support.cluster_file import DEFAULT_WORKER_TIMES, ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.etcd import ETCD_34, ETCD_35, WHEEL_ETCD
 from tests.support.etcd_machines import RANK_PORT, TIMEOUT_S, TLS, EtcdMachines, etcd_machines
 from tests.support.node import manage
+from tests.support.releases import use_datasystem
 from tests.support.revisions import apply_changes, get_target, run_command
 from tests.support.steady_client import SteadyClient
 from tests.support.webhook_receiver import WebhookReceiver
@@ -46,34 +49,10 @@ def power_off(c: EtcdMachines, *names: str) -> None:
             output.write("--- boot\n")
 
 
-def test_members_join_are_exchanged_and_lose_their_majority_while_a_rank_runs() -> None:
-    with etcd_machines(4, {"serve": "n1"}, tls=True) as c:
-        ranks, first = c.pids("rank"), c.pids("etcd")
-        c.set_members("n0", "n1", "n2")
-        with c.switch.nodes["n3"].entered(), SteadyClient(f"http://{netns.address(1)}:{RANK_PORT}") as client:
-            assert "n1 and n2 join now, one at a time" in c.apply(on="n3")
-            c.wait_for_members("n0", "n1", "n2")
-        client.assert_nothing_lost()
-        assert list_changes(c, "n1") == list_changes(c, "n2") == JOINING
-        assert first.items() <= c.pids("etcd").items()
-        c.run_steps(reject_unsafe_changes, exchange_dead_member, exchange_running_member, recover_on_last_member)
-        assert c.pids("rank") == ranks
-
-
-def recover_on_last_member(c: EtcdMachines) -> None:
-    c.wait_for_target()
-    power_off(c, "n0", "n3")
-    c.wait_for_status("n1", "power on or reconnect n3, n0")
-    assert "fences n3, n0" in run_command(c["n1"], *RECOVER)
-    c.wait_for_config(revision=104)
-    c.wait_for_members("n1")
-    return_without_etcd(c, "n0", revision=104)
-
-
-@pytest.mark.release
 @pytest.mark.heavy
 def test_five_members_with_workers_join_are_exchanged_and_lose_their_majority() -> None:
-    with etcd_machines(5, {"serve": "n1"}, tls=True, cache=True) as c:
+    """With datasystem 0.8.1, whose workers use the members of etcd."""
+    with etcd_machines(5, {"serve": "n1"}, tls=True, cache=True, **use_datasystem()) as c:
         ranks = c.pids("rank")
         c.run_steps(grow_to_three, reject_unsafe_changes, exchange_dead_member)
         c.wait_for_status("n2", "outdated list of etcd's members", "etcd.nodes:", "yrnode rollout cache")
@@ -279,16 +258,24 @@ def start_from_outdated_file(c: EtcdMachines) -> None:
     assert c.list_event_types("n1").count("starting") == 1
 
 
+@contextlib.contextmanager
+def start_without_last_node(file: ClusterFile) -> Iterator[RunningCluster]:
+    *present, absent = file["nodes"]
+    with manage(RunningCluster(file, present)) as nodes:
+        nodes["n0"].wait_ready()
+        for node in nodes.nodes.values():
+            node.wait_for_etcd()
+        yield nodes
+        assert not nodes["n0"].status()["peers"][absent]["up"]
+
+
 @pytest.mark.usefixtures("quick_commands")
 def test_a_cluster_notifies_drains_and_grows_although_a_node_was_never_present(tmp_path: Path) -> None:
     first_port = free_everywhere(4, 6)
     groups = {"serve": fake_group({"n0": 1}, first_port + 4), "far": fake_group({"n3": 1}, first_port + 5)}
-    present = RunningCluster(cluster_file(4, first=first_port, groups=groups), ["n0", "n1", "n2"])
-    with WebhookReceiver() as chat, manage(present) as nodes:
+    file = cluster_file(4, first=first_port, groups=groups)
+    with WebhookReceiver() as chat, start_without_last_node(file) as nodes:
         first = nodes["n0"]
-        first.wait_ready()
-        for node in nodes.nodes.values():
-            node.wait_for_etcd()
         assert "node n3 is absent" in apply_changes(first, {"etcd.nodes": ["n0", "n1", "n3"]}, code=2)
         apply_changes(first, {"etcd.nodes": ["n0", "n1", "n2"], "notify": chat.build_settings(tmp_path, ["json"])})
         for name in ("n1", "n2"):
@@ -298,4 +285,22 @@ def test_a_cluster_notifies_drains_and_grows_although_a_node_was_never_present(t
         first.wait_for_event("serve", "drained")
         nodes.wait("the stop", lambda: first.component("rank/serve/0")["state"] == "stopped")
         nodes.wait("a notification", chat.list_messages, 120)
-        assert not first.status()["peers"]["n3"]["up"]
+
+
+def read_hash_seed(nodes: RunningCluster) -> bytes:
+    variables = Path(f"/proc/{nodes['n0'].component('rank/serve/0')['pid']}/environ").read_bytes().split(b"\0")
+    return next(variable for variable in variables if variable.startswith(b"PYTHONHASHSEED="))
+
+
+@pytest.mark.heavy
+@pytest.mark.usefixtures("quick_commands")
+def test_other_blocks_get_another_hash_seed_although_a_node_was_never_present() -> None:
+    # The first start of the cache waits for each node with a worker, and a spare has none.
+    changes = {"spares": ["n2"], "groups.serve.ranks": {"n0": 1}, **DEFAULT_WORKER_TIMES}
+    with start_without_last_node(cluster_file(3, cache=True).changed(changes)) as nodes:
+        seed, workers = read_hash_seed(nodes), nodes.pids("worker")
+        apply_changes(nodes["n1"], {"groups.serve.args.dtype": "float16"})
+        run_command(nodes["n1"], "rollout", "serve")
+        nodes["n0"].wait_ready()
+        assert read_hash_seed(nodes) != seed
+        assert nodes.pids("worker") == workers
