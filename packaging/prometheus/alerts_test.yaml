@@ -398,6 +398,19 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{alertname="YrnodeWorkerOutOfRing", node="a", check="ring"}', value: 1}]
 
+  - name: YrnodeWorkerOutOfRing for a lost registration
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x60}
+      - {series: 'yrnode_check_status{node="a", component="worker", tier="cache", check="registration"}', values: 0x60}
+      - {series: 'yrnode_component_state{node="a", component="worker", tier="cache", state="ready"}', values: '0x10 1x40'}
+      - {series: 'yrnode_component_state{node="a", component="worker", tier="cache", state="starting"}', values: '1x10 0x40'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 12m, exp_samples: []}
+      - expr: 'count by (alertname, node, check) (ALERTS{alertstate="firing"})'
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="YrnodeWorkerOutOfRing", node="a", check="registration"}', value: 1}]
+
   - name: YrnodeCacheOff
     interval: 1m
     input_series:
