@@ -110,11 +110,12 @@ async def test_a_leaving_relay_obeys_a_revocation_and_ends_its_requests_after_th
         endless = await node.begin_stream(of_a, ENDLESS)
         assert is_whole(await read_stream(of_b, node.url, SHORT), SHORT)
         await node.call("restart", "router", "--drain", scale_timeout(10), "--yes")
+        assert "removable" not in (await asyncio.to_thread(node.cli, "clean", "--dry-run")).stdout
+        assert not have_ended(earlier)
         assert "key a" in await node.call("requests", "--open")
         await node.call("keys", "revoke", "b", "--yes")
         async with of_b.post(f"{node.url}/v1/completions", json=SHORT) as response:
             assert (response.status, response.headers["Connection"]) == (401, "close")
-        assert "removable" not in (await asyncio.to_thread(node.cli, "clean", "--dry-run")).stdout
         assert (await endless).error["code"] == "relay_restarted"
         await until(lambda: have_ended(earlier))
 

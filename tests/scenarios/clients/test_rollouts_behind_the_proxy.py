@@ -133,10 +133,12 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
 
     correction = {"router.args.wrong-flag": REMOVED, "router.args.max-waiting-retries": 5}
     # The relay in front keeps running, and holds the requests.
+    relay = n0.pids()["relay"]
     with nodes.expect_no_outage():
         assert "no request is affected" in apply_changes(n1, correction, "--rollout")
     pid = wait_for_router(0, *GROUPS)
     assert "--max-waiting-retries 5" in read_command_line(pid)
+    assert n0.pids()["relay"] == relay
 
     apply_changes(n1, {"groups.red": fake_group({"n1": 1}, nodes.red_port, devices={"n1": [2]})})
     wait_for_target(n1, "red", progress="ready")
