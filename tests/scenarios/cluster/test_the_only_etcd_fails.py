@@ -39,6 +39,14 @@ pytestmark = [
 ]
 RANK = "rank/serve/0"
 ROOT_MOUNTS = os.geteuid() == 0 and shutil.which("mount") is not None
+SIDE_EFFECTS = {
+    ("yrnode", "lease-expired"),
+    ("worker", "unhealthy"),
+    ("worker", "recovered"),
+    ("yrnode", "node-not-ready"),
+    ("yrnode", "node-ready"),
+}
+"""The targets and types of the other events that an outage of etcd may cause."""
 
 
 @shared_stack
@@ -79,6 +87,10 @@ def put(node: RunningNode, key: str, value: str) -> None:
     post(etcd_url(node), "kv/put", {"key": encoded(root + key), "value": encoded(value)})
 
 
+def list_worker_statuses(node: RunningNode) -> set[str]:
+    return {check["status"] for check in node.component("worker")["checks"].values()}
+
+
 def test_a_half_open_connection_to_an_external_etcd_restarts_nothing(tmp_path: Path) -> None:
     with start_etcd(tmp_path) as etcd, contextlib.closing(Switched(etcd.url)) as proxy:
         file = node_file(ranks=1, cache=True, etcd={"external": [proxy.url]})
@@ -94,9 +106,11 @@ def test_a_half_open_connection_to_an_external_etcd_restarts_nothing(tmp_path: P
             node.wait_for_event("etcd", "etcd-available", last)
             node.wait_for_event("yrnode", "lease-expired", last)
             node.wait_for_etcd()
+            node.wait("the worker's checks", lambda: list_worker_statuses(node) == {"ok"})
             groups = node.wait_ready()["groups"]
-            of_etcd = [event["type"] for event in node.events() if event["seq"] > last and event["target"] == "etcd"]
-            assert of_etcd == ["etcd-unavailable", "etcd-available"]
+            events = [(event["target"], event["type"]) for event in node.events() if event["seq"] > last]
+            expected = [("etcd", "etcd-unavailable"), ("etcd", "etcd-available")]
+            assert [event for event in events if event not in SIDE_EFFECTS] == expected
             assert (node.pids(), groups["cache"]["generation"], groups["serve"]["generation"]) == (before, 1, 1)
 
 
