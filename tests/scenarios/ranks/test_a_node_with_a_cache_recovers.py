@@ -7,6 +7,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -24,8 +25,8 @@ from tests.scenarios.ranks.observations import (
 )
 from tests.support import vllm
 from tests.support.cluster_file import node_file
-from tests.support.node import BIN, yrnode
-from tests.support.rank_client import check
+from tests.support.node import BIN, open_url, yrnode
+from tests.support.rank_client import check, url
 from tests.support.revisions import read_file, run_command
 from tests.support.shared_stack import shared_stack
 from tests.support.waiting import scale
@@ -103,8 +104,21 @@ def test_components_inherit_no_variables_and_ranks_get_those_of_env_from(node):
     assert (node.dir / "state/etcd/member").is_dir()
 
 
+def request_short_chat(base):
+    """Send the request of the deployment guides' vllm_probe.py, and return the message of its answer."""
+    body = {"model": "demo", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 2}
+    headers = {"Content-Type": "application/json"}
+    request = urllib.request.Request(f"{base}/v1/chat/completions", json.dumps(body).encode(), headers)
+    with open_url(request, timeout=scale(60)) as answer:
+        return json.load(answer)["choices"][0]["message"]
+
+
 def test_verify_accepts_answers_without_content_and_its_cache_hits_are_published(node):
     """The model only reasons in a short answer, which the probes of the deployment guides take for a failure."""
+    assert not request_short_chat(url(node, RANKS[0]))["content"]
+    for state in ("ready", "live"):
+        done = node.cli("probe", state)
+        assert (done.returncode, done.stdout.strip()) == (0, state)
     done = node.cli("verify", "-o", "json", timeout=90)
     report = json.loads(done.stdout)
     assert (done.returncode, report["completion"]) == (0, True)
