@@ -127,6 +127,11 @@ def test_a_group_on_an_old_and_a_new_node_restarts_with_equal_commands():
         run_command(old, "resume", "serve")
         new.wait("its end", lambda: PAUSE_REASON not in new.cli("status").stdout)
 
+        run_command(old, "stop", "serve", "--drain")
+        cluster.wait("the stop", lambda: not any(cluster.pids("rank").values()))
+        run_command(new, "start", "serve")
+        cluster.wait("service", lambda: all(cluster.pids("rank").values()) and cluster.is_serving(), 120)
+
         assert "no change" in run_command(new, "apply")
         changes = {"warn_only": ["connections"]}
         text = new.config.read_text()
