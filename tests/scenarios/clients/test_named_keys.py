@@ -276,17 +276,13 @@ def test_a_named_key_works_with_each_router(create_file):
 
 
 @pytest.mark.slow
-def test_an_upgraded_node_gets_its_first_key_once_its_relay_has_restarted():
+def test_an_upgraded_node_gets_its_first_key_although_its_relay_is_the_old_one():
     with start_old_cluster(two_replicas(kind="relay")) as nodes:
         node = nodes["n0"]
         node.upgrade()
         wait_until_serving(node)
         assert list_pending(node) == []
-        node.wait("the refusal", lambda: "yrnode restart router" in node.cli("keys", "add", "team-a").stderr)
-        relay = node.pids()["router"]
-        run_command(node, "restart", "router")
-        node.wait("a new relay", lambda: node.pids().get("router") not in (None, relay))
-        wait_until_serving(node)
+        node.wait_for_etcd()
         key = run_keys(node, "add", "team-a", "--yes")["key"]
         run_command(node, "rollout", "--traffic-check=off")
         wait_until_serving(node)

@@ -36,7 +36,11 @@ def test_three_members_of_etcd_change() -> None:
 
 def wrap_program(c: ChangingCluster, original: Path) -> Path:
     """Another path for the program. Its processes have UPGRADED in their environment."""
-    program = c.dir / original.name
+    program = c.dir / "upgraded/bin" / original.name
+    if not program.parent.exists():
+        program.parent.mkdir(parents=True)
+        # yrnode finds the release of the datasystem beside its program.
+        (c.dir / "upgraded/lib").symlink_to(BIN.parent / "lib")
     command = f"os.execve('{original}', sys.argv, dict(os.environ, UPGRADED='1'))"
     # The first line of dscli also names the Python that has the SDK.
     program.write_text(f"#!{sys.executable}\nimport os, sys\n{command}\n")
@@ -217,7 +221,8 @@ def test_a_wrong_flag_rolls_back_and_an_upgrade_restarts_no_rank(
 ) -> None:
     node, ranks = c["n0"], c.pids("rank")
     revision = get_target(node, target)["revision"]
-    c.change({f"{flag}z": 150})
+    # Otherwise `apply` would reject a flag that the worker does not have.
+    c.change({f"{flag}z": 150, "warn_only": ["datasystem flags"]})
     c.apply()
     assert f"rolls back to revision {revision} " in run_command(node, "rollout", target, code=1)
     c.wait_for_target(target, revision=revision)
