@@ -26,7 +26,7 @@ ROUTER_RELEASE := vllm-router==0.1.17
 AGENT_RELEASES := @anthropic-ai/claude-code@2.1.361 @openai/codex@0.183.0 opencode-ai@1.19.6
 MOONCAKE_RELEASE := mooncake-transfer-engine-non-cuda==0.3.15
 VERSIONS := .versions
-# Most of a test stack's CPU time goes to starts of Python, and this build needs a quarter less of it than pyenv's.
+# Much of a test stack's CPU time goes to starts of Python, and this build needs a quarter less of it than pyenv's.
 OPTIMIZED_PYTHON := $(VERSIONS)/conda-3.11
 # The release beside which the relay's cost is measured.
 PEER_ROUTER := $(VERSIONS)/vllm-router-0.2.0

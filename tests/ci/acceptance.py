@@ -1,6 +1,6 @@
 """The scenarios with real processes that CI runs for every change: by page of the manual, or by subject.
 
-Paths begin in tests/. Choose quick scenarios, because all of CI should take about 30 minutes on two cores.
+Paths begin in tests/. Choose quick scenarios, because all of CI should take at most 25 minutes on two cores.
 """
 
 from tests.support.ascend_releases import NEWEST

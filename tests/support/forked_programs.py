@@ -42,7 +42,7 @@ _execute_child = subprocess.Popen._execute_child
 
 
 def split_command(argv):
-    """Return the words that start the interpreter, the script and its arguments, or None for another program."""
+    """Return the interpreter's command, the script and its arguments, or None for another program."""
     if argv[0] == _INSTALLED_COMMAND:
         return [sys.executable], COMMAND_LINE, argv[1:]
     if argv[:2] == [sys.executable, "-m"] and argv[2] in _MODULES:
@@ -117,8 +117,8 @@ def forked_programs(request, fork_servers):
     def execute_child(process, *arguments):
         options = inspect.signature(_execute_child).bind(process, *arguments).arguments
         is_plain = not options["shell"] and all(options[name] == value for name, value in _PLAIN_OPTIONS.items())
-        words = options["args"]
-        command = is_plain and isinstance(words, list | tuple) and split_command(list(map(os.fsdecode, words)))
+        argv = options["args"]
+        command = is_plain and isinstance(argv, list | tuple) and split_command(list(map(os.fsdecode, argv)))
         if not command:
             _execute_child(process, *arguments)
             return
