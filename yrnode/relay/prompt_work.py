@@ -9,7 +9,6 @@ import hashlib
 import math
 import mmap
 import os
-import struct
 import zlib
 
 from msgspec import Struct
@@ -22,7 +21,7 @@ _TURNS = 1 << 16
 _OPENINGS = 1 << 14
 _RANKS = 1 << 14
 _TURN_NUMBERS = 2
-_RANK_INFLOW = struct.Struct("3d")
+_RANK_NUMBERS = 3
 
 
 class Inflow(Struct, frozen=True):
@@ -62,7 +61,7 @@ class PromptWork:
         self._secret = os.urandom(16)
         self._turns = memoryview(mmap.mmap(-1, _TURNS * _TURN_NUMBERS * 4)).cast("I")
         self._openings = memoryview(mmap.mmap(-1, _OPENINGS * 4)).cast("I")
-        self._inflows = mmap.mmap(-1, _RANKS * _RANK_INFLOW.size)
+        self._inflows = memoryview(mmap.mmap(-1, _RANKS * _RANK_NUMBERS * 8)).cast("d")
 
     def number_conversation(self, conversation: bytes | None) -> int:
         """Return a conversation's number for the log, or 0. It is keyed, so it cannot confirm a guessed prompt."""
@@ -91,9 +90,12 @@ class PromptWork:
         return RankInflows(self._add_inflow(url, size - cached_size, now), self._add_inflow(f"{url} all", size, now))
 
     def _add_inflow(self, key: str, size: int, now: float) -> Inflow:
-        at = zlib.crc32(key.encode()) % _RANKS * _RANK_INFLOW.size
-        recent, total, updated_at = _RANK_INFLOW.unpack_from(self._inflows, at)
+        at = zlib.crc32(key.encode()) % _RANKS * _RANK_NUMBERS
+        recent, total, updated_at = self._inflows[at : at + _RANK_NUMBERS]
         recent = recent * math.exp(min(0.0, updated_at - now) / MEMORY_S) + size
         total += size
-        _RANK_INFLOW.pack_into(self._inflows, at, recent, total, now)
+        # `struct.pack_into` would first write zeros, which another process could take for the total.
+        self._inflows[at] = recent
+        self._inflows[at + 1] = total
+        self._inflows[at + 2] = now
         return Inflow(recent, total, now)
